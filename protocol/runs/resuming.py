@@ -46,9 +46,10 @@ def kind_of(path: str) -> str:
     return pattern_of(path.rpartition("/")[2])
 
 
-def is_initial(path: str) -> bool:
-    """Whether a path's last number is 0. A correct command may save its step 0 before it resumes."""
-    return numbers_in(path)[-1:] == (0,)
+def is_initial(path: str, later: str) -> bool:
+    """Whether a save is step 0 of a later one's series. A correct command may save that before it resumes."""
+    counts = [ours for ours, theirs in zip(numbers_in(path), numbers_in(later), strict=False) if ours != theirs]
+    return bool(counts) and not any(counts)
 
 
 def numbers_in(path: str) -> tuple[int, ...]:
@@ -70,18 +71,21 @@ def _progress_ns(file: File) -> int:
 class History:
     """Divides a run's files into its progress and those that it wrote once at start-up. It needs an existing save.
 
-    Start-up ends with the first save that the run has repeated: rewritten, or followed by another of its pattern.
+    Start-up ends with the first save that the run has repeated: rewritten, or followed by another of its pattern. Until
+    then, any file may be a setting or a cache, unless the run `has_checkpoint`, as a file's contents may show.
     """
 
-    def __init__(self, files: Iterable[File]) -> None:
+    def __init__(self, files: Iterable[File], has_checkpoint: bool = False) -> None:
         ordered = in_first_order(files)
         saves = [file for file in ordered if file.role is Role.SAVE]
         existing = [file for file in saves if file.last_ns is not None]
         self.position = {file.path: number for number, file in enumerate(ordered)}
         self.newest = max(reversed(existing), key=_progress_ns).path
 
-        members = Counter(pattern_of(file.path) for file in saves)
-        repeated = [file for file in saves if file.is_rewritten or members[pattern_of(file.path)] > 1]
+        members = Counter(pattern_of(file.path) for file in ordered)
+        numbered = {file.path for file in ordered if members[pattern_of(file.path)] > 1}
+        repeated = [file for file in saves if file.is_rewritten or file.path in numbered]
+        self.has_progress = has_checkpoint or bool(repeated)
         start_up_end = self.position[repeated[0].path] if repeated else 0
         newest_kind = kind_of(self.newest)
         progress = [
@@ -89,23 +93,24 @@ class History:
         ]
         self.saves = {file.path for file in progress if file.role is Role.SAVE}
         self.existing = [file.path for file in existing if file.path in self.saves]
-        # No correct command writes one of these again before it resumes.
-        self.counterparts = {
-            file.path
-            for file in repeated
-            if kind_of(file.path) == newest_kind and (file.is_rewritten or not is_initial(file.path))
-        }
 
         last_by_pattern = {pattern_of(file.path): file.path for file in progress if file.last_ns is not None}
+        heads = (path for path in last_by_pattern.values() if path in self.saves or path in numbered)
         live = (file.path for file in ordered if file.is_rewritten or file.role is Role.DATABASE)
-        self.current = {self.newest, *last_by_pattern.values(), *live}  # a command that reads one has resumed
+        self.current = {self.newest, *heads, *live}  # a command that reads one has resumed
+
+        rewritten = {file.path for file in repeated if file.is_rewritten}
+        steps = (self.saves & numbered) - rewritten
+        self.steps = {path for path in steps if not is_initial(path, last_by_pattern.get(pattern_of(path), path))}
+        # No correct command writes one of these again before it resumes, unless it skips finished work.
+        self.counterparts = {path for path in self.steps | rewritten if kind_of(path) == newest_kind} - {self.newest}
 
 
 class Judge:
     """Follows one command. Report its reads of restored files, and its writes and deletions of saves, in their order.
 
     A *suspicion* is a write or deletion that a correct command may also make, as when its ranks store their settings
-    before they resume. The command's next steps refute or confirm it.
+    before they resume, or when its folds share a scratch file. The command's next steps refute or confirm it.
     """
 
     def __init__(self, history: History) -> None:
@@ -114,7 +119,7 @@ class Judge:
         self._changed: set[str] = set()  # the restored saves that it has written or deleted
         self._first_unchanged = 0  # in `History.existing`
         self._has_skipped = False
-        self._has_replaced_newest = False
+        self._has_repeated_step = False
         self.resumed_from: str | None = None
         self.suspicion: Offence | None = None
         self.offence: Offence | None = None
@@ -125,8 +130,8 @@ class Judge:
         return self.resumed_from is not None or self.offence is not None
 
     def read(self, path: str) -> None:
-        """Note a read. Once the command has replaced the newest save, a read of an older one is too late."""
-        if self.is_decided or self._has_replaced_newest:
+        """Note that the command has read a restored file."""
+        if self.is_decided:
             return
         self._loaded[pattern_of(path)] = path
         if path in self._history.current:
@@ -149,17 +154,15 @@ class Judge:
     def _write_again(self, path: str) -> None:
         history = self._history
         left_alone = self._note_change(path)
-        if left_alone is None:
-            self.offence = Offence(path)
-        elif history.position[left_alone] < history.position[path]:  # as in an interrupted fold
+        if left_alone is not None and history.position[left_alone] < history.position[path]:  # an interrupted fold
             self._has_skipped = True
             self.suspicion = None
-        elif path == history.newest:  # this may be a scratch file beside finished results
-            self.offence = self.suspicion
-        elif path in history.counterparts:
-            self.offence = Offence(path)
-        else:
+        elif history.has_progress:
             self.suspicion = self.suspicion or Offence(path)
+            self._has_repeated_step |= path in history.steps
+            has_repeated_both = self._has_repeated_step and history.newest in self._changed
+            if left_alone is None or path in history.counterparts or has_repeated_both:
+                self.offence = Offence(path)
 
     def _write_new(self, path: str) -> None:
         """A new save shows further work, unless it takes the place of saves that the command has deleted."""
@@ -172,7 +175,7 @@ class Judge:
         """Note a deletion. Deleting all saves is only a suspicion, because a command may clean up at its end."""
         if self.is_decided or path not in self._history.saves:
             return
-        if self._note_change(path) is None and not self._has_skipped:
+        if self._note_change(path) is None and self._history.has_progress and not self._has_skipped:
             self.suspicion = Offence(self._history.newest, is_deletion=True)
 
     def append(self, path: str) -> None:
@@ -192,7 +195,6 @@ class Judge:
     def _note_change(self, path: str) -> str | None:
         """Return the earliest save that the command still leaves alone, if there is one."""
         self.has_replaced = True
-        self._has_replaced_newest |= path == self._history.newest
         self._changed.add(path)
         existing = self._history.existing
         while self._first_unchanged < len(existing):

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from node.base.files.exclusions import included_below
+from node.base.files.exclusions import IGNORE_FILE, included_below
 from node.base.files.paths import is_within_any
 from node.saves.checkpoint_globs import selects
 from node.saves.save_names import is_report, may_have_state
@@ -23,10 +23,12 @@ DATABASE_ENDINGS = (".db", ".sqlite", ".sqlite3", ".duckdb")
 
 def role_of(path: str, globs: Sequence[str], checkpoints: Collection[str] = ()) -> Role | None:
     """Return the role of a path in a watched directory, or None if it is no evidence."""
-    if f"~{INCOMPLETE}" in path or path.endswith(SIDECARS):
+    if f"~{INCOMPLETE}" in path or path.endswith((*SIDECARS, IGNORE_FILE)):
         return None
     if selects(globs, path) or path in checkpoints:
         return Role.SAVE
+    if path.endswith(".json"):  # it may be a setting, or the state of XGBoost or of a batch job
+        return Role.UNKNOWN
     if is_report(path) or path.endswith(SOURCE_ENDINGS + SETTINGS_ENDINGS):
         return None
     if path.endswith(DATABASE_ENDINGS):

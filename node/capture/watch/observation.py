@@ -2,7 +2,7 @@
 
 import os
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from heapq import nlargest
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from node.base.files.paths import is_within, with_parents
+from node.base.files.paths import is_within, name_of, with_parents
 from node.base.ipc import runs
 from node.capture.watch.evidence import role_of
 from node.capture.watch.reads import Access, Reads
@@ -44,6 +44,7 @@ class Expectation:
     chosen: str | None = None  # relative to the first root, like the known checkpoints
     known: Mapping[str, Saved] | None = None  # None if the command's saves get no greater depth
     is_required: bool = False  # the command must not undo the run's progress
+    has_checkpoint: bool = False  # see `History`
     has_other_writers: bool = False  # other hosts may write a part of each save
 
     @property
@@ -102,7 +103,7 @@ class Observation:
         self.is_auto_resumed = False  # spore itself has passed a checkpoint to the command's training call
         self.is_declined = False  # spore has passed none on purpose, and has told the user why
         self.continued_series: list[str] = []  # see `protocol.runs.depths.Descent`
-        self._history = History(expected.files)
+        self._history = History(expected.files, expected.has_checkpoint)
         self._judge = Judge(self._history)
         self._reads: Reads | None = None
         self._lock = threading.Lock()
@@ -114,6 +115,7 @@ class Observation:
         self._first_save: str | None = None
         saves = [file.path for file in expected.files if file.role is Role.SAVE]
         self._steps = set(map(_step_in_series, (*saves[:COMPARED_MAX], *saves[-COMPARED_MAX:])))
+        self._repeated_steps: dict[Hashable, str] = {}  # the path under which it has first saved each again
         self._has_got_further = False
         chosen = f"{expected.roots[0]}/{expected.chosen}/"
         self._shared_save = {path for path in saves if expected.has_other_writers and path.startswith(chosen)}
@@ -216,10 +218,16 @@ class Observation:
             is_training = path in self._history.saves
         else:  # a start-up file may have a new path in each attempt too
             is_like_newest = kind_of(path) == kind_of(newest) or os.path.dirname(path) == os.path.dirname(newest)
-            is_training = is_like_newest and not is_initial(path)
-            self._has_got_further |= is_training and _step_in_series(path) not in self._steps
+            is_training = is_like_newest and not is_initial(name_of(path), name_of(newest))
+            if is_training and not self._has_got_further:
+                self._note_new_save(path)
         if is_training and self._first_save is None and judge.suspicion is None and judge.resumed_from is None:
             self._first_save = path
+
+    def _note_new_save(self, path: str) -> None:
+        """A command gets further with a new step, or with the same step in a second directory, as in a sweep."""
+        step = _step_in_series(path)
+        self._has_got_further = step not in self._steps or self._repeated_steps.setdefault(step, path) != path
 
     def _relative(self, path: str) -> str:
         return path.removeprefix(f"{self.expected.roots[0]}/")
@@ -272,7 +280,7 @@ class Observation:
         return Verdict(runs.STARTED_OVER if self.must_stop else runs.UNREAD, loaded, first_save, offence)
 
 
-def _step_in_series(path: str) -> tuple[str, tuple[int, ...]]:
+def _step_in_series(path: str) -> Hashable:
     """Return what a save has in common with the same step of an attempt that saved in another dated directory."""
     return series_key(path), counts_in(path)
 

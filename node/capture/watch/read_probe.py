@@ -80,6 +80,7 @@ def observe(checkpoints: Sequence[tuple[ReadProbe, Mapping[str, Saved]]], choice
         chosen=choice.checkpoint,
         known=known if choice.uses_depths else None,
         is_required=choice.is_required,
+        has_checkpoint=bool(choice.files),
         has_other_writers=is_job or may_be_remote(Path(first.trail.root)),
     )
     observation = Observation(expected)

@@ -63,12 +63,14 @@ class Reads:
         self._opened: dict[str, float] = {}  # the monotonic time of each open that was followed by no read or write
         self._moved: dict[int, str] = {}  # the restored paths of the files that are being renamed
         self._writing: set[str] = set()
+        self._probed: set[str] = set()  # opened for writing and closed unchanged, as by HDF5 before it truncates a file
         self._accesses: list[tuple[Access, str]] = []
         self._folders: dict[int, str] = {}
         self._own_descriptors: Counter[str] = Counter()  # that the agent has open for each file
         self._lock = threading.RLock()
         self._inotify: inotify.Inotify | None = None
         masks = dict.fromkeys(map(os.path.dirname, files), EVERYTHING)
+        self._read_folders = set(masks)
         if len(masks) <= FOLDERS_MAX:
             self._watch(masks | {folder: CHANGES for folder in folders[:FOLDERS_MAX] if folder not in masks})
         self._restored_folders = set(self._folders)
@@ -123,10 +125,13 @@ class Reads:
         while self._folders and self._inotify is not None and (queued := self._inotify.read(EVENTS_MAX)):
             modified = {f"{self._folders.get(at)}/{name}" for at, mask, name in queued if mask & inotify.IN_MODIFY}
             for watch, mask, name in queued:
-                path = f"{self._folders.get(watch)}/{name}"
                 if mask & inotify.IN_Q_OVERFLOW:
                     self.close()
-                elif mask & inotify.IN_ISDIR:
+                folder = self._folders.get(watch)
+                if folder is None:  # the observation has ended
+                    return
+                path = f"{folder}/{name}"
+                if mask & inotify.IN_ISDIR:
                     if mask & REPLACED:
                         self._enter(path)
                 elif mask & inotify.IN_OPEN and own_fd is not None and _is_file_of(path, own_fd):
@@ -162,7 +167,8 @@ class Reads:
             self._writing.add(path)
             self._opened.pop(path, None)
         self._confirm_mappings(time.monotonic(), modified)
-        renamed = self._moved.pop(mask >> inotify.COOKIE_SHIFT, None)
+        shows_reads = os.path.dirname(path) in self._read_folders
+        renamed = self._moved.pop(mask >> inotify.COOKIE_SHIFT, None) if shows_reads else None
         self._note_departures()
         self._files.pop(path, None)
         self._accesses.append((Access.WRITE, path))
@@ -173,7 +179,7 @@ class Reads:
             self.names.add(os.path.basename(path))
 
     def _note_departures(self) -> None:
-        """Count each file that has left the watched directories as read, because a read there causes no event."""
+        """Count each file that was moved to another directory as read, because a read there causes no event."""
         while self._moved:
             self._accesses.append((Access.READ, self._moved.popitem()[1]))
 
@@ -184,7 +190,10 @@ class Reads:
             self._accesses.append((Access.CLOSE, path))
         if path not in self._files:
             return
-        if mask & inotify.IN_OPEN and path not in self._opened:
+        if mask & inotify.IN_CLOSE_WRITE:
+            self._probed.add(path)
+        elif mask & inotify.IN_OPEN and (path not in self._opened or path in self._probed):
+            self._probed.discard(path)
             self._opened[path] = time.monotonic()
         elif mask & READ and self._own_descriptors[path]:
             if mask & inotify.IN_CLOSE_NOWRITE:

@@ -18,7 +18,7 @@ class AttemptTerms:
 class Choice:
     """The checkpoint that `spore run` has chosen for its command."""
 
-    files: Sequence[str] = ()  # the state files of that checkpoint
+    files: Sequence[str] = ()  # its state files, unless it may be a setting or a cache
     checkpoint: str | None = None  # its path; None if there is no choice
     uses_depths: bool = False  # the hosts of a job agree by steps instead
     is_required: bool = False  # a command that starts over must not undo the run's progress

@@ -16,7 +16,7 @@ from node.capture.watch.reads import FOLDERS_MAX, Access, Reads
 from node.saves.inspection import has_writer
 from node.saves.save_names import final_path
 from protocol.runs.resuming import File, Role
-from storage.snapshots.index import FirstWrite
+from storage.snapshots.index import FirstWrite, Index
 from storage.snapshots.listing import Listing
 
 # Each index has the trail. A command that starts over repeats the first paths, so later ones add little.
@@ -43,6 +43,11 @@ class Trail:
         self._closes: Counter[str] = Counter()  # during this attempt
         self._listed_ns: dict[str, int] = {}  # the first modification time that was listed during this attempt
 
+    def load(self, index: Index, has_saved_twice: bool) -> None:
+        """Continue the trail of a snapshot. If that has none, the run may have rewritten any of its checkpoints."""
+        assumed = {path: FirstWrite(saved_ns, has_saved_twice) for path, saved_ns in index.checkpoints.items()}
+        self.paths = self.paths or index.trail or assumed
+
     def begin(self, files: Iterable[File]) -> None:
         """Count the writes of a command that begins with these files of the run, which are in their first order."""
         with self._lock:
@@ -62,7 +67,7 @@ class Trail:
             paths = dict(self.paths)
             self.repeated = set()
             for path, first_ns in self._dated(self._take_closed()):
-                self._note(paths, path, FirstWrite(first_ns, self._closes[path] > 1))
+                self._note(paths, path, role_of(path, self.globs), FirstWrite(first_ns, self._closes[path] > 1))
             for path in listing.rewritten:
                 self._note_listed(paths, listing, path)
             self.paths = listing.index.trail = paths
@@ -78,11 +83,11 @@ class Trail:
             self._events.close()
 
     def _take_closed(self) -> list[str]:
-        """Count the finished writes of saves since the last call, and return their paths in their first order."""
+        """Count the finished writes since the last call, and return their paths in their first order."""
         closed: dict[str, None] = {}
         for access, absolute in islice(self._events.take() if self._events else (), COUNTED_MAX):
             path = absolute.removeprefix(f"{self.root}/")
-            if access is Access.CLOSE and role_of(path, self.globs) is Role.SAVE and final_path(path) == path:
+            if access is Access.CLOSE and role_of(path, self.globs) is not None and final_path(path) == path:
                 closed[path] = None
                 is_unfinished = path not in self._closes and has_writer(absolute)  # it was found in a new directory
                 if len(self._closes) < COUNTED_MAX and not is_unfinished:
@@ -108,11 +113,11 @@ class Trail:
         if len(self._listed_ns) < COUNTED_MAX:
             self._listed_ns.setdefault(path, entry.mtime_ns)
         first_ns = self._listed_ns.get(path, entry.mtime_ns)
-        if first_ns != entry.mtime_ns or role is Role.SAVE:
-            self._note(paths, path, FirstWrite(first_ns, first_ns != entry.mtime_ns))
+        self._note(paths, path, role, FirstWrite(first_ns, first_ns != entry.mtime_ns))
 
-    def _note(self, paths: dict[str, FirstWrite], path: str, write: FirstWrite) -> None:
-        _add(paths, path, write)
+    def _note(self, paths: dict[str, FirstWrite], path: str, role: Role | None, write: FirstWrite) -> None:
+        if write.is_rewritten or role is Role.SAVE:
+            _add(paths, path, write)
         if write.is_rewritten:
             self.repeated.add(path)
 

@@ -320,7 +320,7 @@ class Watch:
         head = self.writer.head
         access = Access(registration.path, registration.user)
         listing = await load_listing(context, registration, head)
-        self._probe.trail.paths = self._probe.trail.paths or listing.index.trail
+        self._probe.trail.load(listing.index, has_saved_twice=head is not None and Summary.of(head).trained > 1)
         own_folders = await in_thread(self._agent_folders)
         self.own_folders = own_folders
         parts = Parts(context.blobstore, listing, self._add_part)

@@ -23,7 +23,8 @@ def remedies_for(options: Options, checkpoint: Checkpoint | None, is_declined: b
         remedies.append("to start over, choose a new --name and an empty --dir")
     else:
         remedies.append("to start over, add --fresh")
-    remedies.append("if the command is right to repeat this work, as in a first fold, add --no-require-resume")
+    if not is_declined:
+        remedies.append("if the command is right to repeat this work, as in a first fold, add --no-require-resume")
     return remedies
 
 

@@ -19,6 +19,7 @@ from node.capture.watch.evidence import candidates_in
 from node.capture.watch.reads import Access, Reads
 from node.run.checkpoint import auto_resume
 from node.run.checkpoint.choice import Choice
+from node.run.checkpoint.contents import Contents
 from node.run.checkpoint.injected.spore_auto_resume import DECLINED, EXPECTED, RESUMING, UNCHECKED
 from node.run.checkpoint.inventory import Checkpoint, state_files
 from node.run.command.remedies import remedies_for
@@ -129,13 +130,20 @@ class Verification:
         """Have the agent observe the command. Do not open the `restored_files` any more."""
         chosen = self._checkpoint
         with suppress(OSError, CommandError):  # `check` reports that reads are not observed
-            files = state_files(chosen)[: runs.READ_FILES_MAX] if chosen else []
+            files = state_files(chosen)[: runs.READ_FILES_MAX] if chosen and self._is_certain(chosen) else []
             path = chosen.path if chosen else None
             self._ask("run_expect", files=files, checkpoint=path, depths=uses_depths, required=self._is_required)
             if len(restored) <= runs.WITNESSED_FILES_MAX:
                 self._witness = _Witness([*restored, *(f"{self._root}/{path}" for path in files)])
         self._started_ns = b"%d" % time.time_ns()
         self._label(self._started_ns)
+
+    def _is_certain(self, chosen: Checkpoint) -> bool:
+        """Whether a checkpoint is no setting and no cache, even if the run has written it only once."""
+        resume = self._options.resume
+        is_declared = bool(resume.arguments or resume.globs)
+        has_training_state = chosen.contents is Contents.FULL and chosen.step != 0
+        return is_declared or has_training_state or chosen.absolute.is_dir()
 
     def _label(self, label: bytes) -> None:
         """Say whether the next attempt on this disk may trust the command's files, in case the machine dies now."""

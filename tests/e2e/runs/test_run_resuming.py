@@ -125,7 +125,7 @@ def test_a_command_that_starts_over_is_stopped_although_the_agent_opens_its_chec
 @set_ups(main="home", without="to")
 def test_the_agents_sync_of_a_restored_checkpoint_is_not_the_commands_read(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "disk", "slow-disk") as machine:
-        assert machine.run("synced", shell(machine, f"{SAVE.format(5)}; exit 3")) == 3, machine.said()
+        assert machine.run("synced", shell(machine, f"{SAVE.format(5)}; {SAVE.format(5)}; exit 3")) == 3, machine.said()
         shutil.rmtree(machine.outputs)
         machine.agent.terminate()
         machine.agent.wait()

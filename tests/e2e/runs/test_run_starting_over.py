@@ -19,7 +19,7 @@ pytestmark = pytest.mark.system
 
 # Each attempt has the same line, and runs the part that its variable has.
 COMMAND = ["sh", "-c", 'cd "$SPORE_RUN_DIRS"; eval "$PART"']
-TRAINS = "echo 900 >ckpt.pt; echo 900 >loss.csv; exit 3"
+TRAINS = "echo 800 >ckpt.pt; echo 900 >ckpt.pt; echo 900 >loss.csv; exit 3"
 KEEPS_BEST = "echo fair >{0}; echo 100 >{1}; echo good >{0}; echo 900 >{1}; exit 3"
 RESUMES = "echo seen $(cat ckpt.pt loss.csv); exit 3"
 AWAITS_GO = "echo ready; until [ -e ../go ]; do sleep 0.05; done"

@@ -61,6 +61,7 @@ def renamed(text, seed):
 LAST = "last.pt last.pt last.pt"
 STEPS = "step_1.pt step_2.pt step_3.pt"
 ROTATED = "step_1.pt step_2.pt step_3.pt -step_1.pt step_4.pt -step_2.pt"
+MILESTONES = "last.pt last.pt step_2.pt last.pt last.pt step_4.pt last.pt"
 BEST = "cache.pt best.pt best.pt step_3.pt best.pt step_6.pt"
 FOLDS = "cache.pt fold0/best.pt fold0/best.pt fold1/best.pt fold1/best.pt fold2/best.pt"
 EPOCHS = "a/epoch_1.pt a/epoch_2.pt b/epoch_1.pt b/epoch_2.pt"
@@ -69,20 +70,21 @@ CASES = [
     # One training.
     (LAST, "last.pt", "stopped by last.pt"),
     (LAST, "<last.pt last.pt", "resumed"),
-    ("last.pt", "last.pt", "stopped by last.pt"),
     (STEPS, "step_1.pt", "stopped by step_1.pt"),
     (STEPS, "<step_3.pt step_1.pt", "resumed"),
     (STEPS, "<step_2.pt step_3.pt -step_2.pt", "resumed"),
     (STEPS, "<step_2.pt step_1.pt", "stopped by step_1.pt"),
     (STEPS, "step_4.pt", "goes on"),
-    ("last.pt last.pt step_2.pt last.pt", "last.pt", "goes on"),
-    ("last.pt last.pt step_2.pt last.pt", "last.pt last.pt step_2.pt", "stopped by step_2.pt"),
-    ("last.pt best.pt last.pt best.pt last.pt", "last.pt <best.pt best.pt", "stopped by best.pt"),
+    (MILESTONES, "last.pt last.pt", "waits"),
+    (MILESTONES, "last.pt last.pt !", "stopped by last.pt"),
+    (MILESTONES, "last.pt last.pt step_2.pt", "stopped by step_2.pt"),
+    ("last.pt best.pt last.pt best.pt last.pt", "last.pt best.pt", "stopped by best.pt"),
     ("a_1.pt b_1.pt a_2.pt b_2.pt", "a_1.pt b_1.pt", "stopped by b_1.pt"),
     ("a_1.pt b_1.pt a_2.pt b_2.pt", "<a_2.pt a_3.pt -a_2.pt -b_2.pt", "resumed"),
     ("step_1.pt best.pt", "<step_1.pt best.pt", "resumed"),
     ("step_0.pt step_1.pt step_2.pt", "step_0.pt <step_2.pt", "resumed"),
     ("step_0.pt step_1.pt step_2.pt", "step_0.pt step_1.pt", "stopped by step_1.pt"),
+    ("s0/r1.h5 s1/r1.h5 s2/r1.h5", "s0/r1.h5 <s2/r1.h5", "resumed"),
     # Rotation.
     (ROTATED, "step_1.pt", "stopped by step_1.pt"),
     (STEPS, "step_7.pt -step_1.pt -step_2.pt -step_3.pt step_8.pt", "stopped by -step_3.pt"),
@@ -94,6 +96,11 @@ CASES = [
     (BEST, "<cache.pt best.pt step_3.pt", "stopped by step_3.pt"),
     (BEST, "<best.pt best.pt step_3.pt", "resumed"),
     (BEST, "cache.pt !", "goes on"),
+    ("args.pt vocab.pt", "args.pt vocab.pt !", "goes on"),
+    ("args.pt", "-args.pt !", "goes on"),
+    (f"a.pt b.pt a.pt b.pt {LAST} | a.pt b.pt a.pt b.pt", "a.pt b.pt a.pt b.pt <last.pt last.pt", "resumed"),
+    ("last.pt val.dump last.pt last.pt", "<val.dump last.pt", "stopped by last.pt"),
+    ("s_1.dump model.pt s_2.dump model.pt", "<s_2.dump model.pt", "resumed"),
     (f"cache.pt {LAST}", "<cache.pt last.pt", "stopped by last.pt"),
     (f"cache.pt {LAST}", "last.pt", "stopped by last.pt"),
     (f"args.pt {LAST} | args.pt", "args.pt last.pt", "stopped by last.pt"),
@@ -110,7 +117,7 @@ CASES = [
     (EPOCHS, "b/epoch_1.pt b/epoch_2.pt !", "goes on"),
     (EPOCHS, "c/epoch_1.pt !", "goes on"),
     (EPOCHS, "a/epoch_1.pt", "stopped by a/epoch_1.pt"),
-    ("scratch.pt scratch.pt fold_1.npy scratch.pt", "scratch.pt !", "goes on"),
+    ("scratch.pt scratch.pt fold_1.npy scratch.pt", "scratch.pt scratch.pt fold_2.npy !", "goes on"),
     ("scratch.pt scratch.pt fold_1.npy", "scratch.pt scratch.pt fold_2.npy !", "goes on"),
     (f"study.db {LAST}", "<study.db last.pt", "resumed"),
     (f"study.db {LAST}", "-study.db study.db last.pt", "stopped by last.pt"),
@@ -129,6 +136,14 @@ def test_the_order_of_reads_and_writes_decides_under_any_names(earlier, command,
     for seed in range(6):
         expected = f"{verdict} by {renamed(path, seed)}" if path else verdict
         assert outcome_of(judged(renamed(earlier, seed), renamed(command, seed))) == expected
+
+
+def test_a_single_save_stops_a_command_only_if_it_is_known_to_be_a_checkpoint():
+    for has_checkpoint in (False, True):
+        judge = Judge(History([File("last.pt", Role.SAVE, 1, 1)], has_checkpoint))
+        judge.write("last.pt")
+        assert judge.has_replaced
+        assert (judge.offence is not None) == has_checkpoint
 
 
 def random_saves(generator):

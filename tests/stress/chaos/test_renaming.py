@@ -23,6 +23,7 @@ def fleet() -> Iterator[LocalFleet]:
             started.kill(node)  # a clean stop would wait for the other node
 
 
+@pytest.mark.ci(cases=["later_fold-preempted"])
 @pytest.mark.parametrize("ending", EXIT_CODES)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_program_has_the_required_outcome_under_any_names(

@@ -74,6 +74,7 @@ KINDS = {
     # The restart saves only under paths that the run never had.
     "dated_directories": Kind(programs.dated_directories, ".pt", 5, 2, COUNTED),
     "versions": Kind(programs.versions, ".ckpt", 5, 2, COUNTED, pauses=True),
+    "start_up_only": Kind(programs.start_up_only, ".pt", 2, 1, COUNTED),
     "batch_with_new_names": Kind(programs.batch_with_new_names, ".npz", 3, 2, COUNTED),
 }
 

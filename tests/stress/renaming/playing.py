@@ -5,6 +5,7 @@ The bare run is the oracle. The test reads a run only through `spore restore` an
 
 import json
 import os
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -139,9 +140,10 @@ def problem_of(
     if verdict not in attempt.permitted:
         return f"it must be {required}, but was {verdict}"
     if verdict is Verdict.STOPPED:
-        names = names_of_changed_saves(case, before, bare.files)
+        names = names_of_changed_saves(case, before, bare)
         after_start = wrapped.output.partition(programs.STARTED)[2]  # the restore names the newest save too
-        if not any(name in after_start for name in names):
+        messages = [line for line in after_start.splitlines() if line.startswith("spore:")]
+        if not any(name in message for name in names for message in messages):
             return f"the stop names none of {sorted(names)}"
     has_started_over = case.starts_over and attempt.number > 1
     if verdict is Verdict.COUNTED and not has_started_over and ROLLBACK_OPTION in wrapped.output:
@@ -149,9 +151,10 @@ def problem_of(
     return ""
 
 
-def names_of_changed_saves(case: Case, before: Files, after: Files) -> set[str]:
+def names_of_changed_saves(case: Case, before: Files, bare: Result) -> set[str]:
     """Return the saves and databases that an attempt has written or deleted, and the directories that have them."""
-    changed = [Path(path) for path in {*before, *after} if before.get(path) != after.get(path)]
+    changed = [Path(path) for path in {*before, *bare.files} if before.get(path) != bare.files.get(path)]
+    changed += map(Path, re.findall(f"^{programs.SAVED} (.+)$", bare.output, re.MULTILINE))  # it may rotate them away
     saves = [path for path in changed if path.suffix in (case.kind.extension, DATABASE)]
     return {str(name) for path in saves for name in (path, path.parent)} - {"."}
 

@@ -33,6 +33,7 @@ UNSORTED_ITEMS = (731, 208, 954, 17, 402, 88, 615, 340, 59)
 EXTENSIONS = (".pt", ".ckpt", ".npz", ".safetensors", ".msgpack", ".pkl")
 PADDING = bytes(range(256)) * 80
 STARTED = "the program has started"
+SAVED = "the program has saved"
 WAITING = "the program waits for SIGTERM"
 WAITING_SECONDS_MAX = 300  # the program ends by itself if its test was killed
 
@@ -108,6 +109,7 @@ class Job:
     def save(self, path: Path, history: str) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         self.file(path).write_bytes(encode(history, self.extension))
+        print(SAVED, self.file(path).relative_to(self.out), flush=True)
 
     def load(self, path: Path) -> str:
         return decode(self.file(path).read_bytes())
@@ -274,6 +276,14 @@ def initial_model(job: Job) -> None:
     """Saves step 0 at each start, before it resumes."""
     job.save(job.numbered(job.out, job.words.step, ""), "")
     numbered_files(job)
+
+
+def start_up_only(job: Job) -> None:
+    """Writes its arguments at each start, and its first save only after four steps."""
+    job.save(job.out / job.words.config, job.attempt)
+    for history in job.steps(job.resume_newest(job.out, job.words.step)):
+        if len(history) % 4 == 0:
+            job.save(job.numbered(job.out, job.words.step, history), history)
 
 
 # --- rotation ---

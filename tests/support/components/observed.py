@@ -22,9 +22,9 @@ def probe_of(root: Path) -> ReadProbe:
 
 
 def observed(*roots: Path) -> ReadProbe:
-    """Return the probe of the first directory. Its command starts now, and must resume."""
+    """Return the probe of the first directory. Its command starts now, and has a checkpoint to resume from."""
     probes = list(map(probe_of, roots))
-    observe([(probe, {}) for probe in probes], Choice(is_required=True))
+    observe([(probe, {}) for probe in probes], Choice(["state"], is_required=True))
     return probes[0]
 
 

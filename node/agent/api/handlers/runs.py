@@ -273,7 +273,7 @@ class RunsHandler:
     async def run_expect(
         self,
         name: str,  # the watch's name or path
-        files: list[Any],  # up to 256 paths in its directory that belong to `checkpoint`
+        files: list[Any],  # up to 256 paths in its directory that are certainly the state of `checkpoint`
         user: int,
         checkpoint: str | None = None,  # the one that the command is given
         depths: bool = False,  # once the command has loaded it, its saves count as newer whatever their steps
@@ -284,7 +284,7 @@ class RunsHandler:
             raise ApiError(f"run_expect needs at most {READ_FILES_MAX} relative paths", EXIT_USAGE)
         watch = self.agent.watches.find(name, user)
         await watch.expect_command(self._others_of(watch), Choice(files, checkpoint, depths, required), SCAN_SECONDS)
-        return {"files": files}
+        return {"files": []}
 
     @command  # Says whether the command has resumed. After `started_over`, the run is back at the command's start.
     async def run_read(

@@ -260,7 +260,7 @@ class ShownRun(RunDetails):
 
 
 class RunExpect(TypedDict):
-    files: list[str]  # as given
+    files: list[str]  # empty, because the caller finds the observed files itself
 
 
 class RunRead(TypedDict):

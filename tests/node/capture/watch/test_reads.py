@@ -10,6 +10,7 @@ from dataclasses import asdict
 
 import pytest
 
+from node.base.host import inotify
 from node.base.ipc import runs
 from node.capture.watch import reads as reads_module
 from node.capture.watch.observation import Expectation, Observation
@@ -80,6 +81,8 @@ def test_a_descriptor_of_the_agent_neither_counts_as_a_read_nor_hides_one(tmp_pa
         ("a.pt", "mv a.pt a.bak; cat a.bak; echo new >a.pt", runs.READ),
         ("a.pt", "mv a.pt a.bak; echo new >a.pt", runs.STARTED_OVER),
         ("a.pt", "mv a.pt ../a.pt; cat ../a.pt; echo new >a.pt", runs.READ),
+        ("a.pt old/a.log", "mv a.pt old; cat old/a.pt; echo new >a.pt", runs.READ),
+        ("a.h5", "true 3<>a.h5; echo new >a.h5", runs.STARTED_OVER),  # as h5py.File(path, "w") does
         ("a.pt a.json a.log", "cat a.json a.log; echo new >a.pt", runs.STARTED_OVER),
         ("a.pt a.json a.log", "echo new | tee a.json >a.log; cat a.pt", runs.READ),
         ("s/a.pkl", "mv s s.old; cat s.old/a.pkl; mkdir s; echo new >s/a.pkl", runs.READ),
@@ -95,6 +98,14 @@ def test_a_command_is_judged_by_what_it_does_to_the_saves(tmp_path, restored, sc
     with closing(observed(tmp_path / "out")) as probe:
         subprocess.run(["sh", "-c", script], cwd=tmp_path / "out", check=True, stdout=subprocess.DEVNULL)
         assert state_of(probe) == state
+
+
+def test_events_after_an_overflow_are_ignored(tmp_path, monkeypatch):
+    restore(tmp_path, "a.pt")
+    with closing(observed(tmp_path)) as probe:
+        batch = [(-1, inotify.IN_Q_OVERFLOW, ""), (1, inotify.IN_MODIFY, "a.pt")]
+        monkeypatch.setattr(inotify.Inotify, "read", lambda *_: batch)
+        assert state_of(probe) == runs.UNOBSERVED
 
 
 def test_a_save_from_another_host_stops_no_command(tmp_path):
@@ -147,6 +158,7 @@ def test_a_restarted_agent_judges_the_writes_of_its_gap_once_that_is_closed(tmp_
         ("true", False),
         ("mkdir version_1; echo new >version_1/step_1.pt", True),
         ("mkdir version_1; echo new | tee version_1/step_1.pt >version_1/step_3.pt", False),
+        ("mkdir version_1 version_2; echo new | tee version_1/step_1.pt >version_2/step_1.pt", False),
         ("cat version_0/step_2.pt; mkdir version_1; echo new >version_1/step_1.pt", False),
     ],
 )
