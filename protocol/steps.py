@@ -125,6 +125,11 @@ def is_same_step(path: str, other: str) -> bool:
     return bool(ours) and (ours == theirs if len(ours) == len(theirs) else ours[:1] == theirs[:1])
 
 
+def counts_epochs(path: str) -> bool:
+    """Whether a path says that one of its numbers is an epoch."""
+    return _EPOCHS.search(path.lower()) is not None
+
+
 def stages_in(path: str) -> tuple[int, ...]:
     """Return the numbers of the stages, phases and rounds in a path."""
     return tuple(map(int, _STAGE.findall(path.lower())))
@@ -138,7 +143,10 @@ def trainings_in(path: str) -> list[str]:
 def role_of(path: str) -> frozenset[str]:
     """Return the words that tell a checkpoint from the other files of its save, such as `critic`, if it has any."""
     stem = _EXTENSION.sub("", series_key(path))
-    return frozenset(word for word in _LETTERS.findall(stem) if not _GENERIC_WORD.fullmatch(word))
+    words = {word for word in _LETTERS.findall(stem) if not _GENERIC_WORD.fullmatch(word)}
+    if path.endswith(".weights.h5"):  # Keras can load the weights from a `.keras` file too, but no model from this one
+        words.add("weights")
+    return frozenset(words)
 
 
 def is_setting(path: str) -> bool:

@@ -23,6 +23,15 @@ SAMPLED_FILES_MAX = 4  # the largest of a directory, which have its tensors
 # The keys of Optimizer.state_dict (torch/optim/optimizer.py), torch/optim/adam.py and torch/optim/sgd.py.
 _OPTIMIZER_KEY = re.compile(rb"param_groups|exp_avg|momentum_buffer")
 _MODEL_KEY = re.compile(rb"\.weight|\.bias|model")
+# A pickled dotted name that no tensor follows, but another string, the end of a list or a dict. An optimizer has such
+# names in `param_names`, and as the keys of its state after `get_optimizer_state_dict` (torch.distributed.checkpoint).
+_PARAMETER_NAME = re.compile(
+    rb"(?:X.\0\0\0|\x8c.)"  # BINUNICODE or SHORT_BINUNICODE, with the length
+    rb"[\w-]+\.[\w.-]+"
+    rb"(?:q.|r...\0|\x94)"  # BINPUT, LONG_BINPUT or MEMOIZE
+    rb"(?=[X\x8cae}\x95])",  # a string, APPEND, APPENDS, EMPTY_DICT or FRAME
+    re.DOTALL,
+)
 _OPTIMIZER_FILE = re.compile(r"optim|^global_step")  # DeepSpeed keeps it in a directory of that name
 _TENSOR = re.compile(r"[^/]*/data/([^/]+)")  # the top directory has the file's first name (torch/serialization.py)
 _READ_ERRORS = (OSError, DamagedError, zipfile.BadZipFile, zlib.error, EOFError, ValueError, RuntimeError)
@@ -32,6 +41,7 @@ class Contents(Enum):
     FULL = "weights and optimizer state"
     WEIGHTS = "only weights"
     OPTIMIZER = "only optimizer state"
+    NEITHER = "neither weights nor optimizer state, by its keys"
     UNKNOWN = "unknown"
 
 
@@ -68,8 +78,9 @@ def _of_file(path: Path) -> Contents:
     if is_truncated:
         return Contents.UNKNOWN
     if _OPTIMIZER_KEY.search(keys):
-        return Contents.FULL if _MODEL_KEY.search(keys) else Contents.OPTIMIZER
-    return Contents.WEIGHTS if _MODEL_KEY.search(keys) else Contents.UNKNOWN
+        other_keys = _PARAMETER_NAME.sub(b"", keys)
+        return Contents.FULL if _MODEL_KEY.search(other_keys) else Contents.OPTIMIZER
+    return Contents.WEIGHTS if _MODEL_KEY.search(keys) else Contents.NEITHER
 
 
 def fingerprint_of(path: Path) -> Hashable:

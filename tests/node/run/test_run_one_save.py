@@ -1,9 +1,11 @@
 """Tests which file of a save the command gets, and when `spore run` refuses to guess, without an agent."""
 
 import os
+import pickle
 import shutil
 import subprocess
 import zipfile
+from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import closing
 from itertools import count, permutations
@@ -14,6 +16,7 @@ import pytest
 from node.base.ipc.errors import CommandError
 from node.run.checkpoint import choice as choice_module
 from node.run.checkpoint.choice import Selector
+from node.run.checkpoint.contents import Contents, contents_of
 from node.run.checkpoint.inventory import Inventory
 from node.run.checkpoint.ranking import ranked
 from node.run.command.observer import Observer
@@ -76,6 +79,11 @@ def passed(folder: Path, agreed: Sequence[str] = (), globs: Sequence[str] = ()) 
         ("model_9.pt:weights zr_9.pt:full", "zr_9.pt"),
         ("last.ckpt:full mnist-epoch=3.ckpt:full", "last.ckpt"),
         ("top-step=9.ckpt:full:a periodic-step=9.ckpt:full:a", "periodic-step=9.ckpt"),
+        ("model_05.keras model_05.weights.h5", "model_05.keras"),
+        ("norm_stats.pt dqn.pt:weights", "dqn.pt"),
+        ("cache.pt ckpt.pt", "ckpt.pt"),
+        ("ckpt.pt export.pt:weights", "ckpt.pt"),
+        ("q1.pt:weights q2.pt:weights", None),
         ("actor_9.pt critic_9.pt", None),
         ("actor_9.pt:full:a mirror_9.pt:full:a critic_9.pt:full", None),
         ("actor.pt critic.pt", None),
@@ -104,6 +112,17 @@ def test_the_order_of_a_saves_files_decides_nothing(tmp_path: Path, files: str, 
         ("small/step_8.pt small/step_9.pt large/step_8.pt large/step_9.pt", 0.1),
         ("small/last.pt large/last.pt", 2),
         ("small.pt large.pt", 100),
+        ("ckpt.pt:full ckpt_interrupted.pt:full", 50),
+        ("auto.pt:full preempt.pt:full", 50),
+        ("ckpt_a.pt:full ckpt_b.pt:full", 30),
+        ("ckpt_b.pt:full ckpt_a.pt:full", 30),
+        ("pretrain.pt:full finetune.pt:full", 45),
+        ("norm_stats.pt dqn.pt", 45),
+        ("init.pt:weights policy.pt:weights", 45),
+        ("model.keras ckpt.weights.h5", 45),
+        ("ckpt_iter_9.pt:full ckpt_epoch_9.pt:full", 90_000),
+        ("model_100.pt policy_100.pt policy_200.pt", 3600),
+        ("dqn1.pt dqn2.pt dqn3.pt", 2),
         ("dqn100.pt dqn200.pt", 0.1),
         ("best.pt actor.pt", 0.1),
         ("best_9.pt actor_9.pt", 0.1),
@@ -116,7 +135,7 @@ def test_the_order_of_a_saves_files_decides_nothing(tmp_path: Path, files: str, 
 )
 def test_the_newest_of_independent_saves_is_passed(tmp_path: Path, files: str, pause_seconds: float) -> None:
     save(tmp_path, files.split(), pause_seconds=pause_seconds)
-    assert passed(tmp_path) == files.rsplit(maxsplit=1)[-1]
+    assert passed(tmp_path) == files.rsplit(maxsplit=1)[-1].partition(":")[0]
 
 
 @pytest.mark.parametrize(
@@ -126,11 +145,50 @@ def test_the_newest_of_independent_saves_is_passed(tmp_path: Path, files: str, p
         ("actor/step_8.pt critic/step_8.pt actor/step_9.pt critic/step_9.pt", None),
         ("actor_9.pt critic_9.pt actor_10.pt", None),
         ("ema_9.pt model_9.pt ema_10.pt", "model_9.pt"),
+        ("dqn_target_8.pt dqn_8.pt dqn_target_9.pt dqn_9.pt dqn_target_10.pt", "dqn_9.pt"),
     ],
 )
 def test_a_slow_or_interrupted_save_is_still_one_save(tmp_path: Path, files: str, expected: str | None) -> None:
     save(tmp_path, files.split(), pause_seconds=3600)
     assert passed(tmp_path) == expected
+
+
+@pytest.mark.parametrize("files", ["unet.pt ema.pt", "xq.pt zr.pt:optimizer", "epoch_9.pt ema_9.pt"])
+def test_a_late_average_or_optimizer_is_no_save_by_itself(tmp_path: Path, files: str) -> None:
+    save(tmp_path, files.split(), pause_seconds=45)
+    assert passed(tmp_path) == files.split(maxsplit=1)[0]
+
+
+@pytest.mark.parametrize("protocol", [2, 4])
+@pytest.mark.parametrize("layers", [1, 600])  # a pickle splits a list after 1,000 items
+@pytest.mark.parametrize("is_keyed_by_name", [False, True])
+def test_the_names_of_an_optimizers_parameters_are_no_weights(
+    tmp_path: Path, protocol: int, layers: int, is_keyed_by_name: bool
+) -> None:
+    def names() -> list[str]:
+        return [f"model.layers.{layer}.q_proj.{kind}" for layer in range(layers) for kind in ("weight", "bias")]
+
+    def write(name: str, state: object) -> Contents:
+        with zipfile.ZipFile(tmp_path / name, "w") as archive:
+            archive.writestr("archive/data.pkl", pickle.dumps(state, protocol))
+        return contents_of(tmp_path / name)
+
+    tensor = OrderedDict  # like a tensor, it is pickled as a call
+    keys = names() if is_keyed_by_name else range(2 * layers)
+    groups = [{"param_names": names()[:1]}, {"param_names": names()[1:]}]
+    optimizer = {"state": {key: {"exp_avg": tensor()} for key in keys}, "param_groups": groups}
+    weights = {name: tensor() for name in names()}
+    assert write("model_9.pt", weights) is Contents.WEIGHTS
+    assert write("adam_9.pt", optimizer) is Contents.OPTIMIZER
+    assert passed(tmp_path) == "model_9.pt"
+    assert write("both_9.pt", [optimizer, weights]) is Contents.FULL
+    assert write("both_9.pt", [weights, optimizer]) is Contents.FULL
+
+
+def test_a_format_that_data_has_too_needs_a_usual_name_or_a_glob(tmp_path: Path) -> None:
+    save(tmp_path, ["tokens_1.npz", "tokens_2.npz", "qzv_100.zip", "qzv_200.zip"])
+    assert selector_for(options_for(tmp_path)).arguments() == []
+    assert passed(tmp_path, globs=["qzv_*.zip"]) == "qzv_200.zip"
 
 
 @pytest.mark.parametrize("copy", [os.link, os.symlink, shutil.copy2])
@@ -222,7 +280,7 @@ def test_half_of_a_save_causes_no_warning_and_a_whole_one_only_one(tmp_path: Pat
     said: list[str] = []
     selector = selector_for(options_for(tmp_path), said)
 
-    seconds = count()
+    seconds = count(step=0.25)
 
     def scan_after(*files: str) -> int:
         save(tmp_path, files, next(seconds))
