@@ -20,8 +20,8 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "drops a part of a run's last save before the next save is whole",
         "node/capture/watch/run_removals.py",
-        "                kept.update(saves[key])\n",
-        "                pass\n",
+        "if not self._absences[path].is_over(verdict, now, settings.urgent))",
+        "if False)",
         "tests/node/capture/watch/test_run_removals.py -k rotation_leaves",
     ),
     Mutant(

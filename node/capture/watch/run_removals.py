@@ -3,6 +3,9 @@
 A trainer may delete its last save, or a part of it, before the next one is finished. verl writes `step_20/actor`,
 deletes `step_10/actor`, and only then writes the rest of step 20. A snapshot with that deletion has no whole save.
 
+A scratch file or an item of a queue can look the same. Unless the next save has begun, a deletion therefore waits only
+for a limited time, and a flush undoes it only if the command ended just afterwards.
+
 Numbers, extensions, sizes and the order of the writes decide. The paths of one *series* differ only in the numbers of
 their last name, and the *successors* of a path are the listed members of its series that were written later.
 """
@@ -11,16 +14,18 @@ import heapq
 import math
 import os
 import time
-from collections.abc import Collection, Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from functools import cache, cached_property
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 from node.base.files.paths import is_within_any, name_of, parent_of, with_parents
 from node.capture.watch.deferral import CHANGING
 from node.capture.watch.removals import ROTATION_SECONDS
-from node.capture.watch.saves import Save
+from node.capture.watch.saves import ALIKE_MAX, INTERVAL_FACTOR, Save
 from node.capture.watch.settings import Settings
 from node.capture.watch.update import Update
 from node.ingest.files.pacing import INCOMPLETE_SECONDS
@@ -45,7 +50,7 @@ class Verdict(Enum):
     """For how many seconds the deleted files of one save stay listed, and why."""
 
     AWAITS_SUCCESSOR = math.inf, "the next save of its series is pending, or lacks some of its files"
-    AWAITS_NEXT_SAVE = math.inf, "a part of it is left, or a pending file may be the next save"
+    PART_OF_SAVE = INCOMPLETE_SECONDS, "a part of it is left; there is no limit while nothing else changes"
     ONLY_SAVE = INCOMPLETE_SECONDS, "nothing else would be left to resume from"
     MAY_CONTINUE = ROTATION_SECONDS, "more of it may be deleted, or the next save may be about to begin"
     REPLACED = 0.0, "a later save is listed"
@@ -64,31 +69,68 @@ class _SaveKey(NamedTuple):
     numbers: tuple[int, ...] | None = None  # None if the whole directory is the save
 
 
+@dataclass(slots=True)
+class _Absence:
+    """The history of one deleted path that is still listed. Times are monotonic."""
+
+    since: float  # when an update first missed it
+    is_followed: bool = False  # another change has been listed with its deletion, or later
+    ended_at: float | None = None  # when the first update after the command's end began
+
+    def is_over(self, verdict: Verdict, now: float, is_urgent: bool) -> bool:
+        """Whether the deletion becomes current."""
+        if verdict is Verdict.AWAITS_SUCCESSOR:
+            return False
+        if verdict is Verdict.MAY_CONTINUE and is_urgent:
+            return True
+        if self.ended_at is not None and self.ended_at >= self.since + PAUSE_SECONDS:
+            return True  # the command went on without the file, so its end has interrupted no save
+        is_last_change = self.ended_at is not None or not self.is_followed
+        if verdict is Verdict.PART_OF_SAVE and is_last_change:
+            return False
+        return now >= self.since + verdict.seconds
+
+
 class RunRemovals:
     """Decides about the deletions that the scans of one run's directory find."""
 
     def __init__(self, root: str, listing: Listing) -> None:
         self._root = root
         self._listing = listing
-        self._missing_since: dict[_SaveKey, float] = {}  # the monotonic time at which an update first missed each save
+        self._absences: dict[str, _Absence] = {}
         self._replaced: set[_SaveKey] = set()  # a checkpoint directory must settle before it loses its files
         self.folders: set[str] = set()  # the next scan must find the deletions in these directories again
+
+    def note_end(self) -> None:
+        """Note that the command has ended. Call it before an update reads, so that a slow flush changes no verdict."""
+        for absence in self._absences.values():
+            if absence.ended_at is None:
+                absence.ended_at = time.monotonic()
+
+    def _track(self, paths: Iterable[str], now: float, settings: Settings) -> None:
+        """Remember the paths that are missing now, and forget the others."""
+        self._absences = {path: self._absences.get(path) or _Absence(now) for path in paths}
+        if self._listing.rewritten and settings.is_supervised:  # a command is running
+            for absence in self._absences.values():
+                absence.is_followed = True
+                absence.ended_at = None
+        if not settings.is_supervised:
+            self.note_end()
 
     def kept_among(self, removed: Sequence[str], update: Update, settings: Settings, live: Collection[str]) -> set[str]:
         """Return the deleted paths that stay listed. Call it once the update has listed the files that it has read."""
         now = time.monotonic()
         deletions = _Deletions(self._root, self._listing, removed, update, settings, live)
         saves = deletions.by_save()
-        self._missing_since = {key: self._missing_since.get(key, now) for key in saves}
+        self._track(chain.from_iterable(saves.values()), now, settings)
         self._replaced.intersection_update(saves)
         kept = set(filter(deletions.may_be_named, removed))
         for key in saves.keys() - self._replaced:
             verdict = deletions.judge(key, saves[key])
-            is_hurried = settings.urgent and verdict is Verdict.MAY_CONTINUE
             if verdict is Verdict.REPLACED:
                 self._replaced.add(key)
-            elif now < self._missing_since[key] + verdict.seconds and not is_hurried:
-                kept.update(saves[key])
+                continue
+            kept.update(path for path in saves[key] if not self._absences[path].is_over(verdict, now, settings.urgent))
         self._replaced = {key for key in self._replaced if key.folder in self._listing.index.checkpoints}
         self.folders = {*map(parent_of, kept), *(parent_of(path) for key in self._replaced for path in saves[key])}
         if kept:
@@ -121,6 +163,7 @@ class _Deletions:
         self._is_save_directory = cache(self._classify_directory)
         self._largest_by_ending = cache(self._find_largest)
         self._numbers_left_in = cache(self._find_numbers_left)
+        self._times_left_in = cache(self._sort_times_left)
 
     def by_save(self) -> dict[_SaveKey, list[str]]:
         """Group the deleted paths that the run may still need."""
@@ -148,8 +191,10 @@ class _Deletions:
             return Verdict.REPLACED
         if is_rotation or (is_directory and self._successors(key.folder)):
             return Verdict.MAY_CONTINUE
-        if self._pending_series or self._has_rest(key):
-            return Verdict.AWAITS_NEXT_SAVE
+        if any(self._kind_of(path) in self._pending_kinds for path in members):
+            return Verdict.AWAITS_SUCCESSOR
+        if self._has_rest(key, state):
+            return Verdict.PART_OF_SAVE
         return Verdict.MAY_CONTINUE if self._has_other_save(state) else Verdict.ONLY_SAVE
 
     def may_be_named(self, path: str) -> bool:
@@ -203,11 +248,25 @@ class _Deletions:
         files = filter(self._is_state, self._files_in(top))
         return (entry for entry in files if not is_within_any(entry.path, self._removed))
 
-    def _has_rest(self, key: _SaveKey) -> bool:
-        """Whether a save has state that was not deleted. Files without a number are not known to belong together."""
+    def _has_rest(self, key: _SaveKey, state: Sequence[Entry]) -> bool:
+        """Whether a save has state that was not deleted."""
         if key.numbers is None:
             return any(self._state_left_in(key.folder))
-        return bool(key.numbers) and key.numbers in self._numbers_left_in(key.folder)
+        if key.numbers:
+            return key.numbers in self._numbers_left_in(key.folder)
+        saved_ns = max(entry.mtime_ns for entry in state)
+        return any(self._has_state_from(saved_ns, top) for top in (key.folder, parent_of(key.folder)))
+
+    def _has_state_from(self, saved_ns: int, top: str) -> bool:
+        """Whether a few files below a directory were written at about one time. Many such files are items."""
+        age_seconds = time.time() - saved_ns / SECOND_NS
+        gap_ns = max(PAUSE_SECONDS, age_seconds / INTERVAL_FACTOR) * SECOND_NS
+        times_ns = self._times_left_in(top)
+        count = bisect_right(times_ns, saved_ns + gap_ns) - bisect_left(times_ns, saved_ns - gap_ns)
+        return 0 < count <= ALIKE_MAX
+
+    def _sort_times_left(self, top: str) -> list[int]:
+        return sorted(entry.mtime_ns for entry in self._state_left_in(top))
 
     def _find_numbers_left(self, folder: str) -> set[tuple[int, ...]]:
         paths = (path for members in self._series_in(folder).values() for path in members)
@@ -219,6 +278,17 @@ class _Deletions:
     @cached_property
     def _pending_series(self) -> set[str]:
         return {pattern_of(path) for path in self._pending if not (path in self._live or is_log(path))}
+
+    @cached_property
+    def _pending_kinds(self) -> set[tuple[str, str]]:
+        """The kinds of the new pending paths. Saves that are named by a hash form no series, but have one kind."""
+        new = (path for path in self._pending if not (path in self._listing or path in self._live or is_log(path)))
+        return set(map(self._kind_of, new))
+
+    def _kind_of(self, path: str) -> tuple[str, str]:
+        """Return the directory that contains a path, and its extension, which is "/" for a directory."""
+        is_folder = path in self._listing.folders or os.path.isdir(f"{self._root}/{path}")
+        return parent_of(path), "/" if is_folder else os.path.splitext(final_name(path))[1]
 
     @cached_property
     def _pointers_until_ns(self) -> dict[str, float]:
@@ -263,10 +333,10 @@ class _Deletions:
 
     @cached_property
     def _new_files(self) -> list[Entry]:
-        """The closed files whose content has entered the listing since the last snapshot, largest first."""
+        """The state whose content has entered the listing since the last snapshot, largest first."""
         entries = filter(None, map(self._listing.get, self._listing.rewritten))
-        closed = (entry for entry in entries if not (entry.path in self._live or is_log(entry.path)))
-        left = (entry for entry in closed if not is_within_any(entry.path, self._removed))
+        state = (entry for entry in entries if self._is_state(entry, may_be_small=True))
+        left = (entry for entry in state if not is_within_any(entry.path, self._removed))
         whole = (entry for entry in left if NEVER_FINISHED not in entry.path)
         return sorted(whole, key=lambda entry: entry.size, reverse=True)
 

@@ -116,6 +116,8 @@ class Snapshotter:
         unreadable_before = self._update.unreadable
         update = Update()
         self._update = update
+        if not settings.is_supervised:
+            self._run_removals.note_end()
         self.capture.begin_update(settings, self.lost.numbers)  # no new entry may use a part that the cluster has lost
         try:
             with self._access.opened() as status:

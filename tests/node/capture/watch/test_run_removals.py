@@ -164,6 +164,96 @@ def test_a_deleted_marker_does_not_return_beside_an_interrupted_save(run, marker
     assert marker not in run.paths()
 
 
+LEFTOVERS = {  # the deleted file, and a smaller one that was written with it
+    "scratch": ("{}.pt", "notes.md"),
+    "export": ("{}.pt", "wk1.pt"),
+    "fold": ("{}_1/wk.pt", "{}_1/hj.pt"),
+    "archive": ("{}_2017.zip", "{}_2017.idx"),
+    "item": ("in/{}_7.json", "in/{}_7.npy"),
+}
+
+
+def delete_leftover(run, word, leftover):
+    deleted, smaller = (template.format(word) for template in LEFTOVERS[leftover])
+    write(run.top / deleted, saved(bytes(30_000)))
+    write(run.top / smaller, STATE)
+    run.update(ended=True)
+    (run.top / deleted).unlink()
+    run.update()
+    return deleted
+
+
+@every_file_name
+@pytest.mark.parametrize("leftover", LEFTOVERS)
+@pytest.mark.parametrize("has_torn_file", [False, True])
+def test_a_flush_has_no_file_that_the_command_went_on_without(run, wait, word, leftover, has_torn_file):
+    deleted = delete_leftover(run, word, leftover)
+    wait(PAUSE_SECONDS)
+    if has_torn_file:
+        write(run.top / "torn.bin", b"half")
+        run.mark("torn.bin", Mark.UNCLOSED)
+    run.update(ended=True)
+    assert deleted not in run.paths()
+
+
+@every_file_name
+@pytest.mark.parametrize("leftover", LEFTOVERS)
+def test_a_deleted_file_does_not_outlive_later_writes_for_long(run, wait, word, leftover):
+    delete_leftover(run, word, leftover)
+    write(run.top / "done.log", b"1\n")
+    run.update()
+    wait(INCOMPLETE_SECONDS)
+    run.update()
+    assert run.paths() == on_disk(run)
+
+
+@every_file_name
+@pytest.mark.parametrize("paths", ["{}.pt wk.pt", "hj/{}.pt hj/wk.pt", "hj/{}/a.pt hj/wk/a.pt"])
+def test_a_stop_in_the_deletion_of_a_save_without_a_number_leaves_it_whole(run, wait, word, paths):
+    deleted, rest = paths.format(word).split()
+    run.saved_earlier(deleted, rest)
+    (run.top / deleted).unlink()
+    for has_ended in (False, True, False, True):  # the flush is slow, and timers cause updates between its requests
+        run.update(ended=has_ended)
+        assert run.paths() == {deleted, rest}
+        wait(INCOMPLETE_SECONDS * has_ended)
+
+
+@every_file_name
+@pytest.mark.parametrize("template", ["{}-{}.pt", "{}-{}/a.pt"])
+def test_an_interrupted_save_that_is_named_by_a_hash_is_replaced_by_the_deleted_one(run, wait, word, template):
+    older, newer = (template.format(word, digest) for digest in ("abc", "fed"))
+    run.saved_earlier(older)
+    top = run.top / older.partition("/")[0]
+    shutil.rmtree(top) if top.is_dir() else top.unlink()
+    run.update()
+    wait(PAUSE_SECONDS)
+    write(run.top / newer, b"half")
+    run.mark(newer, Mark.UNCLOSED)
+    run.update(ended=True)
+    assert older in run.paths()
+
+
+@every_vocabulary
+def test_an_image_is_not_the_next_save(run, step):
+    write_step(run, step, 10)
+    run.update(ended=True)
+    whole = on_disk(run)
+    shutil.rmtree(run.top / f"{step}10/{ROLES[step][0]}")
+    write(run.top / f"{step}.png", NEW)
+    run.update()
+    assert run.paths() > whole
+
+
+@every_file_name
+def test_the_items_of_a_queue_without_numbers_are_no_save(run, word):
+    items = [f"{word}/{letter}.xyz" for letter in ascii_lowercase]
+    run.saved_earlier(*items)
+    (run.top / items[0]).unlink()
+    run.update(ended=True)
+    assert run.paths() == set(items[1:])
+
+
 def test_a_save_that_is_renamed_or_ignored_is_not_kept(run):
     run.saved_earlier("first.xyz")
     (run.top / "first.xyz").rename(run.top / "second.abc")
