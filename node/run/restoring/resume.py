@@ -93,6 +93,9 @@ class Resumption:
         until = time.monotonic() + self.seconds
         say_once = cache(self.say)
         self._require_no_partial_restore()
+        if self._continues_from_local_saves(wrote_last):
+            self.report_set_aside(set_aside_torn(self.folder, leave, self.globs))
+            return False
         self._report_partial_snapshot()
         while snapshots := self.complete_snapshots():
             newest = snapshots[0]
@@ -119,14 +122,39 @@ class Resumption:
         self.report_set_aside(set_aside_torn(self.folder, leave, self.globs))
         return False
 
+    def _continues_from_local_saves(self, wrote_last: bool) -> bool:
+        """Whether only a partial snapshot has a checkpoint, and the directory has that too, or a later one.
+
+        Raises CommandError if it has not, because the run would start over. Only the user can tell whether the command
+        needs the files that the snapshot lacks.
+        """
+        snapshots = self.snapshots()
+        partial = takewhile(lambda row: row["partial"], snapshots)
+        saved = next((row for row in partial if row["checkpoint"] and row["available"]), None)
+        if saved is None or any(row["checkpoint"] for row in complete_among(snapshots)):
+            return False
+        why = f"only a partial snapshot has its checkpoint {saved['checkpoint']}"
+        local = self._whole_checkpoints()
+        if saved["checkpoint"] in map(shortened, local) or (wrote_last and local):
+            self.say(f"warning: {self.name} continues with the local files, because {why}")
+            return True
+        if self.force:
+            return False
+        remedy = f"run `{self._restore_command(saved, str(self.folder))}` to continue from it anyway"
+        message = f"{self.name} cannot be restored: {why}, and other files may be missing; {remedy}"
+        raise CommandError(f"{message}, or pass --force to start without it", code=Code.UNAVAILABLE)
+
     def _report_partial_snapshot(self) -> None:
         """Say that the run passes over its newest snapshot, if that is partial, and how to get its files."""
         snapshots = self.snapshots()
         if not (snapshots and snapshots[0]["partial"]):
             return
         start = "continues from a complete one" if complete_among(snapshots) else "starts with the local files"
-        remedy = shell.command("spore", "restore", self.name, "DIRECTORY", "--snapshot", snapshots[0]["snapshot"])
+        remedy = self._restore_command(snapshots[0], "DIRECTORY")
         self.say(f"warning: the newest snapshot of {self.name} is partial, so the run {start}; `{remedy}` returns it")
+
+    def _restore_command(self, row: dict[str, Any], destination: str) -> str:
+        return shell.command("spore", "restore", self.name, destination, "--snapshot", row["snapshot"])
 
     def _may_have_earlier_training(self, snapshots: list[dict[str, Any]], wrote_last: bool) -> bool:
         """Whether a directory that was not restored may have files from before `--fresh`."""
