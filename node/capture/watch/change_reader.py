@@ -86,9 +86,12 @@ class ChangeReader:
 
     def _check_time(self) -> None:
         """Raise OutOfTime after the deadline or when the watch stops. The batches that were read are listed first."""
-        if self._settings.stop() or time.monotonic() > self._deadline:
+        if self._settings.stop() or self._is_overdue():
             self._staging.flush()
             raise OutOfTime
+
+    def _is_overdue(self) -> bool:
+        return time.monotonic() > self._deadline
 
     def _check_stop(self) -> None:
         """Raise OutOfTime when the watch stops. A batch ignores the deadline, or a large one would never be read."""

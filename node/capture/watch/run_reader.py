@@ -21,7 +21,7 @@ from node.capture.watch.deferral import CHANGING, OPEN, Deferred, failure_of
 from node.capture.watch.mixed_saves import MixedSaves
 from node.capture.watch.run_removals import lacks_state
 from node.capture.watch.save_gate import was_written_last
-from node.capture.watch.saves import COUNTER_BYTES_MAX, Save, SaveFinder
+from node.capture.watch.saves import COUNTER_BYTES_MAX, UNNUMBERED, Save, SaveFinder
 from node.capture.watch.scan import Changes, FolderChanges
 from node.capture.watch.staging import Batch
 from node.ingest.files.readiness import QuietTimes
@@ -87,6 +87,15 @@ class RunReader(ChangeReader):
     def _set_saves(self, saves: Sequence[Save]) -> None:
         self._saves = saves
         self._paths_of_saves = {path for save in saves for path in save.paths}
+
+    def _is_overdue(self) -> bool:
+        """A run continues only from a complete snapshot, so the deadline applies only while its flush waits.
+
+        An update from before the flush then ends, because it may lack the last save. The flush's own update ends once
+        it has a save, which must leave the machine even if the rest cannot be read before the end of a notice.
+        """
+        delays_save = self._settings.is_supervised or bool(self._staged_saves)
+        return super()._is_overdue() and delays_save and self._settings.is_run_waiting()
 
     # --- checkpoint directories ---
 
@@ -194,7 +203,8 @@ class RunReader(ChangeReader):
 
     def read_folders(self, folders: Mapping[str, FolderChanges]) -> list[str]:
         """Read the saves before the other files, and the appended files last."""
-        for save in self._saves:
+        saves = self._saves if self._settings.is_supervised else sorted(self._saves, key=self._rank_in_flush)
+        for save in saves:
             self._check_time()
             first, *others = save.paths
             failure = self._read_or_defer(first, partial(self._read_save, save))
@@ -209,6 +219,13 @@ class RunReader(ChangeReader):
         self._read_tails()
         self._staging.flush()
         return removed
+
+    def _rank_in_flush(self, save: Save) -> tuple[bool, bool, float]:
+        """Put the last save before a cache that looks like many saves. A pointer must follow the saves it may name."""
+        is_unnumbered = save.number == UNNUMBERED and not save.is_new_directory
+        may_point = is_unnumbered and any(status.st_size <= POINTER_BYTES_MAX for status in save.files.values())
+        is_named_like_save = any(map(self._settings.names_save, save.paths))
+        return may_point, not is_named_like_save, -save.mtime
 
     def _read_save(self, save: Save) -> None:
         """Stage a save as one batch. Overwritten and small files are read first, before the next save changes them."""

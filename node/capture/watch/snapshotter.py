@@ -3,7 +3,6 @@
 An update scans, reads the checkpoints, reads the other files, applies the deletions, and rewrites some parts.
 """
 
-import math
 import os
 import stat
 import time
@@ -43,7 +42,7 @@ from storage.archive.tree import clamp_time_ns
 from storage.snapshots.index import CHECKPOINTS_MAX, UNREADABLE_MAX
 from storage.snapshots.listing import Listing
 
-UPDATE_SECONDS = 10.0  # then a plain watch commits the files read so far, so that a large scan protects them early
+UPDATE_SECONDS = 10.0  # then a plain watch or a run's flush commits the files read so far, to protect them early
 SCAN_FACTOR = 10  # an update may read for this many times as long as it scanned, so that it does not mostly scan
 URGENT_REWRITE_BYTES = 1 << 20  # while somebody waits for the snapshot; about 10 ms
 
@@ -184,14 +183,11 @@ class Snapshotter:
         """Find the changes and enter them into the listing. Return the unclosed files as they were last read.
 
         If the time runs out or the agent's storage fails, the update is partial and all its directories stay pending.
-        A run has no time limit, because it continues only from a complete snapshot. Each scan finds a finite amount of
-        work, so the update ends even if the command writes faster than the agent reads.
         """
         update = self._update
         settings = self.capture.settings
         changes, unclosed = self._scan(hints, settings)
-        read_seconds = math.inf if settings.is_attempt else max(UPDATE_SECONDS, SCAN_FACTOR * update.scan_seconds)
-        deadline = time.monotonic() + read_seconds
+        deadline = time.monotonic() + max(UPDATE_SECONDS, SCAN_FACTOR * update.scan_seconds)
         work = self._split(changes)
         self._former.review(work.checkpoints, work.folders, update, settings)
         if settings.is_attempt:

@@ -6,6 +6,7 @@ import shutil
 import sqlite3
 import time
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from itertools import count, islice
 from string import ascii_lowercase
 from unittest.mock import Mock
@@ -292,6 +293,38 @@ def test_a_job_that_writes_faster_than_the_agent_reads_gets_complete_snapshots(r
         assert len(files["done.log"].split()) > len(done)
         done = files["done.log"].decode().split()
         assert files.keys() >= set(done)
+
+
+@pytest.mark.parametrize("save", ["last.pt", "dqn_900.pt", "qzv_9/wk.pt", "checkpoint-9/wk.pt"])
+@pytest.mark.parametrize("cached", ["cache/{}.bin", "zz/a{}.xyz"])
+def test_a_flush_stores_the_last_save_before_a_cache_that_takes_long_to_read(run, monkeypatch, save, cached):
+    cache = {cached.format(number) for number in range(10, 20)}
+    for path in cache:
+        write(run.top / path, OLD)
+    capture = run.snapshotter.capture
+    read = capture.read
+    monotonic = time.monotonic
+    reads = []
+
+    def read_slowly(folder_fd, path, *arguments, **options):
+        reads.append(path)
+        if len(reads) == 1:  # the notice arrives, and the command saves and exits
+            write(run.top / save, NEW)
+        return read(folder_fd, path, *arguments, **options)
+
+    monkeypatch.setattr(capture, "read", read_slowly)
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 0.6 * snapshotter.UPDATE_SECONDS * len(reads))
+    monkeypatch.setattr(snapshotter, "SCAN_FACTOR", 0)
+    running = Settings(0, 0, 0, is_run_waiting=lambda: bool(reads), is_supervised=True, is_attempt=True)
+    flush = replace(running, urgent=True, is_supervised=False)
+    assert run.snapshot(settings=running).partial
+    update = run.snapshot(settings=flush)
+    assert update.partial
+    assert update.pending  # so the run is not safe
+    assert run.files()[save] == NEW
+    assert len(reads) <= 4
+    assert not all(run.snapshot(settings=flush).partial for _ in cache)
+    assert run.paths() == {save, *cache}
 
 
 def test_an_update_that_reads_nothing_does_not_complete_a_partial_snapshot(run, monkeypatch):
