@@ -16,6 +16,7 @@ from node.capture.watch.update import Update
 from node.saves.checkpoints import NEVER_FINISHED, framework_with, is_cut_off
 from node.saves.frameworks import Framework, is_temp_file
 from node.saves.names import is_log_in_checkpoint, may_be_save
+from node.saves.save_names import may_have_state
 from protocol.errors import Code, Reason
 from storage.archive.tree import clamp_time_ns
 from storage.snapshots.entries import Entry
@@ -126,4 +127,4 @@ class FormerCheckpoints:
         name = name_of(path)
         if is_log_in_checkpoint(name):
             return False
-        return path in self._listing or is_temp_file(name) or may_be_save(path)
+        return path in self._listing or is_temp_file(name) or may_have_state(path)

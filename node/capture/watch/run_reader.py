@@ -6,12 +6,15 @@ files that the command keeps writing are read last, so none of them is older tha
 
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import islice, takewhile
 from pathlib import Path
+
+from blake3 import blake3
 
 from node.base.files.paths import is_within_any, name_of, parent_of, with_parents
 from node.base.files.stability import statuses_of
@@ -21,22 +24,19 @@ from node.capture.watch.deferral import CHANGING, OPEN, Deferred, failure_of
 from node.capture.watch.mixed_saves import MixedSaves
 from node.capture.watch.run_removals import lacks_state
 from node.capture.watch.save_gate import was_written_last
-from node.capture.watch.saves import COUNTER_BYTES_MAX, UNNUMBERED, Save, SaveFinder
-from node.capture.watch.scan import Changes, FolderChanges
+from node.capture.watch.saves import ALIKE_MAX, COUNTER_BYTES_MAX, UNNUMBERED, Save, SaveFinder
+from node.capture.watch.scan import Changes, FolderChanges, changed_in
 from node.capture.watch.staging import Batch
 from node.ingest.files.readiness import QuietTimes
-from node.saves.checkpoints import Inspection
+from node.saves.checkpoint_globs import matches
+from node.saves.checkpoints import Inspection, is_cut_off
 from node.saves.formats import DamagedError, read_whole
 from node.saves.frameworks import Framework
 from node.saves.names import is_log, is_log_in_checkpoint
-from node.saves.save_names import (
-    POINTER_BYTES_MAX,
-    is_report,
-    numbers_in,
-    resembles_pointer,
-)
+from node.saves.save_names import POINTER_BYTES_MAX, final_path, is_report, may_have_state, numbers_in
 from node.saves.unclosed import NOTICE_SECONDS, PAUSE_SECONDS, UnclosedFiles
 from protocol.errors import Code, Reason
+from storage.snapshots.listing import joined
 
 _UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
 PARTLY_DELETED = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: a part of it was deleted before it was read")
@@ -62,6 +62,10 @@ class _Targets:
             self._keys.add((folder, name))
             self._keys.add((folder, numbers or name))
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._keys
+
     def is_named_in(self, text: str, folder: str) -> bool:
         """Whether a text contains the name of a save below a directory, or has the same numbers."""
         pieces = (text[at : at + length] for length in self._name_lengths for at in range(len(text) - length + 1))
@@ -74,6 +78,7 @@ class RunReader(ChangeReader):
     _saves: Sequence[Save] = ()  # all but the checkpoint directories that are read alone
     _paths_of_saves: Collection[str] = ()
     _small_files: Mapping[str, bytes | None] = {}  # as they were when their saves were found
+    _folders: Mapping[str, FolderChanges] = {}  # the changes outside checkpoint directories
     _checkpoint_reads: Mapping[str, Callable[[], Batch]]  # of the checkpoint directories in `_saves`
 
     @cached_property
@@ -132,17 +137,38 @@ class RunReader(ChangeReader):
         self._capture.moment.postpone_save(save.files)
         gate = self._capture.save_gate
         record = self._staging.unclosed
-        is_one_save = self._settings.names_save(path)
+        is_selected = matches(self._settings.checkpoint_globs, path)
+        is_one_save = is_selected or bool(numbers_in(name_of(path))) or any(map(may_have_state, save.files))
         if save.files and is_one_save and (state.is_unconfirmed or not (state.lacks or state.marked)):
             gate.require_closed(save, record)
             gate.require_undoubted(save, self._finder, record, self._settings)
         if state.is_unconfirmed:
             state = self._without_framework(save, state)
+        if self._has_only_doubtful_format(save, state):
+            state = replace(state, lacks="", marked=False, is_results=True)
         state = super()._require_ready(path, state, changes, quiet_seconds)
         if self._may_be_partly_deleted(save):
             state = replace(state, is_results=True)
         gate.note_stored(save)
         return state
+
+    def _has_only_doubtful_format(self, save: Save, state: Inspection) -> bool:
+        """Whether a new directory has a file that seems cut off, although nothing has interrupted its writer.
+
+        It then keeps its name, and is only no checkpoint. A kill goes unrecorded if `spore run` dies too, so either
+        `spore run` must have seen the command's end, or the command must have gone on to write beside the directory.
+        """
+        if not (state.lacks and save.is_new_directory) or state.has_writer:
+            return False
+        if final_path(save.folder) != save.folder or self._staging.unclosed.was_aborted_in(save.folder):
+            return False
+        settings = self._settings
+        is_last_flush = settings.has_succeeded or (bool(settings.unstored) and not settings.is_supervised)
+        is_abandoned = time.time() - save.mtime >= settings.incomplete_seconds
+        has_gone_on = self._mtime_ns(parent_of(save.folder)) / 1e9 > save.mtime + PAUSE_SECONDS
+        if not (is_last_flush or (is_abandoned and has_gone_on)):
+            return False
+        return any(is_cut_off(Path(self._access.root, path)) for path in save.files)
 
     def _may_be_partly_deleted(self, save: Save) -> bool:
         """Whether a new directory lacks state that its predecessors have, and its last change may be a deletion.
@@ -177,6 +203,7 @@ class RunReader(ChangeReader):
     def list_folders(self, folders: Mapping[str, FolderChanges]) -> None:
         """Find the saves first, because the directory of a save is listed only with its files."""
         self._capture.save_gate.begin_update()
+        self._folders = folders
         for folder, found in folders.items():
             has_deletions = found.removed and not self._capture.moment.is_repeated
             if has_deletions or folder not in self._listing.folders:  # either may say that an item is done
@@ -290,13 +317,40 @@ class RunReader(ChangeReader):
     def _require_no_pending_target(self, captured: Captured) -> None:
         """Compare a symlink or a file such as `latest` with the names and numbers of the pending saves."""
         entry = captured.entry
-        text = entry.text if entry.type == "l" else ""
-        if entry.type == "f" and entry.size <= POINTER_BYTES_MAX and resembles_pointer(entry.path):
-            with suppress(DamagedError, UnicodeError):
-                data = self._small_files.get(entry.path)
-                text = (data or read_whole(Path(self._access.root, entry.path), POINTER_BYTES_MAX)).decode()
-        if text and self._pending_targets().is_named_in(text, parent_of(entry.path)):
+        targets = self._pending_targets()
+        if targets.is_empty or captured.had_writer:
+            return
+        text = entry.text if entry.type == "l" else self._pointer_text(entry.path, entry.size)
+        if text and targets.is_named_in(text, parent_of(entry.path)):
             raise Deferred(MAY_NAME_INCOMPLETE, 2.0)
+
+    def _pointer_text(self, path: str, size: int) -> str:
+        """Return the text of a small file that may say which save is the newest, or "" for any other file.
+
+        A pointer is overwritten, whereas a log gets more lines and a batch job's results get new names.
+        """
+        is_only_log = is_log(path) and not path.endswith(".txt")
+        if size > POINTER_BYTES_MAX or is_only_log or path in self._capture.continuous:
+            return ""
+        old = self._listing.get(path)
+        if old is None and self._is_item(path):
+            return ""
+        with suppress(DamagedError, UnicodeError):
+            data = self._small_files.get(path) or read_whole(Path(self._access.root, path), POINTER_BYTES_MAX)
+            start = data[: old.size] if old else b""
+            is_appended = old is not None and start.endswith(b"\n") and blake3(start).hexdigest() == old.text
+            return "" if is_appended else data.decode()
+        return ""
+
+    def _is_item(self, path: str) -> bool:
+        """Whether a new file has a number, or is one of many with its extension."""
+        return bool(numbers_in(name_of(path))) or self._counts_by_kind[_kind_of(path)] > ALIKE_MAX
+
+    @cached_property
+    def _counts_by_kind(self) -> Counter[tuple[str, str]]:
+        """The number of files with each extension in each changed directory."""
+        listed = (joined(folder, name) for folder in self._folders for name in self._listing.folders.get(folder, ()))
+        return Counter(map(_kind_of, {*listed, *changed_in(self._folders)}))
 
     def _pending_targets(self) -> _Targets:
         """Add the new saves that have become pending since the last call. Those are the last keys of `pending`."""
@@ -313,7 +367,7 @@ class RunReader(ChangeReader):
         moment = capture.moment
         if not moment.read_sizes:
             return
-        is_checkpoint = any(map(self._settings.names_save, self._staged_saves))
+        is_checkpoint = any(map(self._needs_all_tails, self._staged_saves))
         moment.renew(capture.live, capture.lags.databases)
         self._find_continuous(is_checkpoint)
         dropped = set(self._pending_saves())
@@ -325,6 +379,10 @@ class RunReader(ChangeReader):
             sizes = moment.unread() if is_checkpoint else capture.unread_tails()
             self._read_now({path for path, size in sizes.items() if not self._may_be_state(path, size)})
 
+    def _needs_all_tails(self, path: str) -> bool:
+        """Whether a command may resume from a staged path. A name can only add to the files that are read."""
+        return path in self._update.checkpoints or may_have_state(path) or self._settings.names_save(path)
+
     def _may_be_state(self, path: str, size: int) -> bool:
         """Whether a file that is not live may belong to a save, and must be read only with that."""
         if path in self._capture.continuous or path in self._capture.pacing.next_copy_at:
@@ -333,7 +391,7 @@ class RunReader(ChangeReader):
             return True
         if is_within_any(path, {*self._update.checkpoints, *self._listing.index.checkpoints}):
             return not is_log_in_checkpoint(path)
-        return size <= COUNTER_BYTES_MAX or resembles_pointer(path)
+        return size <= COUNTER_BYTES_MAX or bool(self._pointer_text(path, size))
 
     def _find_continuous(self, is_checkpoint: bool) -> None:
         """Add the open files that have just turned out to be continuous."""
@@ -362,3 +420,7 @@ class RunReader(ChangeReader):
                 self._capture.pacing.make_due(path)
             super().read_folders({folder: replace(found, changed=changed)})
         self._capture.moment.note_tried(path for path in paths if pending.get(path) is not CHANGING)
+
+
+def _kind_of(path: str) -> tuple[str, str]:
+    return parent_of(path), os.path.splitext(path)[1]
