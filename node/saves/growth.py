@@ -11,13 +11,15 @@ import time
 from typing import NamedTuple
 
 from node.base.files.stability import read_ends
-from node.saves.names import is_log, may_be_save
+from node.saves.names import SAVE_ENDINGS, STATE_OR_DATA_ENDINGS, is_log
 
 SAMPLE_BYTES = 2048  # compared at each end
 FILES_MAX = 10_000  # beyond this, the oldest file has to be recognized again
 EMPTY_SECONDS = 3.0  # a program that has just opened a file is likely to write to it
 DOCUMENT_ENDINGS = (".json", ".ipynb", ".yaml", ".yml", ".toml", ".xml", ".html", ".svg")  # useless until complete
 
+_STATE_ENDINGS = (*SAVE_ENDINGS, *STATE_OR_DATA_ENDINGS)
+_ROWS_ENDING = ".dat"  # simulations append rows of text to such files
 _BINARY = re.compile(rb"[\x00-\x06\x10-\x1a]")  # control characters that terminals do not use
 _LINE_END = re.compile(rb"[\r\n]")
 
@@ -42,7 +44,8 @@ class GrowingLogs:
 
     def observe(self, fd: int, path: str, status: os.stat_result) -> None:
         """Note the state of a file that may have a writer. Raises OSError."""
-        if is_log(path) or may_be_save(path) or path.endswith(DOCUMENT_ENDINGS):
+        is_state = path.endswith(_STATE_ENDINGS) and not path.endswith(_ROWS_ENDING)
+        if is_log(path) or is_state or path.endswith(DOCUMENT_ENDINGS):
             return
         size = status.st_size
         ends = read_ends(fd, size, SAMPLE_BYTES)
@@ -64,4 +67,6 @@ class GrowingLogs:
 
 def stays_empty(path: str, status: os.stat_result) -> bool:
     """Whether an open file has been empty for a while, like a lock file, so that nothing waits for its close."""
-    return not status.st_size and not may_be_save(path) and abs(time.time() - status.st_ctime) >= EMPTY_SECONDS
+    if status.st_size or path.endswith(_STATE_ENDINGS):
+        return False
+    return abs(time.time() - status.st_ctime) >= EMPTY_SECONDS

@@ -334,6 +334,18 @@ def test_a_log_that_is_longer_than_its_samples_is_compared_at_both_ends(tmp_path
     assert ("rows" in logs) == (edited_at is None)
 
 
+@pytest.mark.parametrize("word", ["model", "samples", "xqzvkwp"])
+@pytest.mark.parametrize(("ending", "is_log"), [(".dat", True), ("", True), (".pkl", False), (".pt", False)])
+def test_the_extension_decides_whether_growing_text_is_a_log(
+    tmp_path: Path, word: str, ending: str, is_log: bool
+) -> None:
+    logs = growth.GrowingLogs()
+    name = word + ending
+    for count in (1, 2):
+        observe(logs, write(tmp_path / name, b"a row\n" * count), name)
+    assert (name in logs) == is_log
+
+
 @pytest.mark.costly
 def test_a_log_is_recognized_again_after_too_many_other_files(tmp_path: Path) -> None:
     logs, path = growth.GrowingLogs(), tmp_path / "rows"

@@ -128,7 +128,7 @@ def test_other_growing_files_are_no_logs(watched: Watched, name: str, piece: byt
             assert watched.snapshot().pending[name].code is Code.FILE_IN_USE
 
 
-@pytest.mark.parametrize("name", ["job.lock", "LOCK"])
+@pytest.mark.parametrize("name", ["job.lock", "LOCK", "state"])
 def test_an_open_file_is_not_pending_while_it_stays_empty(
     watched: Watched, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
