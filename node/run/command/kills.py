@@ -20,6 +20,7 @@ from pathlib import Path
 from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGINT, SIGKILL, SIGSEGV
 
 from node.base.host.process_status import LOST, exit_status, open_pidfd, shows_signals
+from node.ingest.files.pacing import INCOMPLETE_SECONDS
 from node.run.command.lost_writers import LostWriters
 from node.run.command.processes import FileUse, ProcessTree, files_written_by, shell_exit_code
 from node.run.command.save_activity import SaveActivity
@@ -202,12 +203,14 @@ class KillMonitor:
         written_last = self._files.written_last()
         last = self._files.last_state
         since = min(aborted_at, last.closed_at if last else math.inf) - PAUSE_SECONDS
+        # A signal cuts only the writes of its moment. After an exception, a program may take minutes to exit.
+        cut_since = aborted_at - (INCOMPLETE_SECONDS if self._may_have_raised(code) else PAUSE_SECONDS)
         for path, write in self._files.closed.items():
             if path in recorded or write.closed_at <= since:
                 continue
             is_deliberate = write.opened_at > self._stopped_at and code - 128 not in ABRUPT
             mark: Mark | None = None
-            if is_cut_off(Path(self._root, path)):
+            if write.closed_at > cut_since and is_cut_off(Path(self._root, path)):
                 mark = Mark.UNCLOSED
             elif was_aborted and not is_deliberate:
                 mark = self._mark_before_abort(write, code, aborted_at, is_last=path in written_last)
@@ -215,11 +218,14 @@ class KillMonitor:
                 self._cut_writes.add(path)
                 record_unclosed(self._root, [path], mark, aborted_at - write.closed_at)
 
+    def _may_have_raised(self, code: int) -> bool:
+        """Whether an exception may have ended the command, and not a signal or a request to stop."""
+        has_died_of_signal = code > 128 and self._saw_kill and code - 128 != SIGINT  # Python unwinds after Ctrl-C
+        return not (self._stopped_at < math.inf or has_died_of_signal)
+
     def _mark_before_abort(self, write: Write, code: int, aborted_at: float, is_last: bool) -> Mark | None:
         """Return the mark of a file that was closed before an abort, or None if it is a save that lacks nothing."""
-        has_died_of_signal = code > 128 and self._saw_kill and code - 128 != SIGINT  # Python unwinds after Ctrl-C
-        may_have_raised = not (self._stopped_at < math.inf or has_died_of_signal)
-        is_unwound = is_last and (may_have_raised or write.was_signalled)
+        is_unwound = is_last and (self._may_have_raised(code) or write.was_signalled)
         if write.closed_at <= aborted_at - PAUSE_SECONDS:
             return None if write.is_whole_save else Mark.PAUSED
         if write.has_lost_writer:

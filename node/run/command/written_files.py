@@ -21,7 +21,7 @@ from node.saves.checkpoint_globs import matches
 from node.saves.formats import DamagedError, opened, size_of
 from node.saves.names import SAVE_ENDINGS
 from node.saves.save_names import final_path, has_state_ending, is_report, may_have_state, numbers_in, pattern_of
-from node.saves.unclosed import SIZE_RATIO_MIN
+from node.saves.unclosed import PAUSE_SECONDS, SIZE_RATIO_MIN
 from protocol.steps import step_of
 
 FILES_MAX = 1_000  # open or recently closed files that are remembered
@@ -56,7 +56,7 @@ class Write:
     reports: int = 0  # how often a report was written between two of its writes
     report_number: int = -1  # of the last report before its last write
     checked_at: float = 0.0  # whether it is a stream
-    since_alone: float = math.inf  # saves of its pattern since two followed each other without another file
+    since_alone: float = math.inf  # saves of its pattern since it ended two equal saves in a row
     was_signalled: bool = False  # it was open when the command was asked to stop
     was_killed: bool = False  # its writer died with the file open
     has_lost_writer: bool = False  # a possible writer exited as it closed, and the kernel does not say how
@@ -69,7 +69,7 @@ class Write:
 
     @property
     def is_whole_save(self) -> bool:
-        """Whether the program has recently saved such a file by itself, so that no further file is due."""
+        """Whether the program has recently ended its saves with such a file, so that no further file is due."""
         return self.since_alone <= SINCE_ALONE_MAX
 
 
@@ -83,6 +83,8 @@ class WrittenFiles:
         self._last_closed: list[Write] = []  # no file was written after these were closed
         self.last_state: Write | None = None  # the last closed write of a file that is no report
         self._previous: Write | None = None  # likewise of any file, because a document may complete a save
+        self._burst = 0  # a hash of the patterns that were written since the last pause, in their order
+        self._previous_burst = 0
         self._report_number = 0
         self._root = root
         self._globs = globs
@@ -157,11 +159,14 @@ class WrittenFiles:
         if not (write.is_created or write.is_modified):  # it was mapped, or not written at all
             return
         pattern = pattern_of(path)
+        if not write.is_appended:
+            self._extend_burst(write, pattern)
         if (before := self._by_pattern.get(pattern)) is not None:
             write.has_usual_size = before.size == write.size
             write.is_full_size = before.size <= write.size
             if _continues(before, write, is_new_path=earlier is None or is_unwatched):
-                is_alone = before is self._previous and parent_of(before.path) == parent_of(path)
+                repeats_save = before is self._previous or self._burst == self._previous_burst
+                is_alone = repeats_save and parent_of(before.path) == parent_of(path)
                 write.since_alone = 0 if is_alone else before.since_alone + 1
             is_successor = before.closed_at < write.opened_at and write.size > before.size * SIZE_RATIO_MIN
             write.follows_lost_writer = before.has_lost_writer and is_successor
@@ -175,6 +180,13 @@ class WrittenFiles:
                 other.outlasted[pattern] = [*other.outlasted.get(pattern, ())[:1], write]
         suspects[path] = write
         self._last_closed = [*self._last_closed[-FILES_MAX:], write]
+
+    def _extend_burst(self, write: Write, pattern: str) -> None:
+        """Add a closed file to the current burst, or begin the next one. Two equal bursts in a row are whole saves."""
+        if self._previous is not None and write.opened_at > self._previous.closed_at + PAUSE_SECONDS:
+            self._previous_burst = self._burst
+            self._burst = 0
+        self._burst = hash((self._burst, pattern))
 
     def record_arrival(self, path: str, is_renamed: bool) -> None:
         """Note a new directory, a file that it already has, or a file that was renamed to this path."""

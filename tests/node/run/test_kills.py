@@ -253,6 +253,38 @@ def test_a_file_that_was_recently_saved_alone_awaits_no_other(tmp_path, one, oth
     assert (names[-1] in marks_after(tmp_path, names, 1)) == is_marked
 
 
+@pytest.mark.parametrize("words", [("model", "optimizer", "best"), ("dqn", "xqzvkwp", "hjtrbnc")])
+@pytest.mark.parametrize(
+    ("bursts", "is_marked"), [("01 01 012 01", False), ("01 01 012 0", True), ("0 1 0 1 0", True), ("1 01 01 0", True)]
+)
+def test_a_save_that_was_recently_whole_with_these_files_awaits_no_other(tmp_path, words, bursts, is_marked) -> None:
+    monitor = KillMonitor(tmp_path, ())
+    for step, burst in enumerate(bursts.split()):
+        for write in monitor._files.closed.values():
+            write.closed_at -= 60
+        names = (f"{words[0]}_{step}.bin", f"{words[1]}.bin", f"{words[2]}.bin")
+        for kind in burst:
+            (tmp_path / names[int(kind)]).write_bytes(b"state")
+            monitor._record_killed_writes(())
+    monitor.finish(False, 1)
+    assert (names[int(bursts[-1])] in UnclosedFiles.read(str(tmp_path)).marks) == is_marked
+
+
+@pytest.mark.parametrize("name", ["model.pkl", "xqzvkwp.pkl"])
+@pytest.mark.parametrize(
+    ("code", "quiet_seconds", "is_unclosed"), [(143, 1, True), (143, 60, False), (1, 60, True), (1, 3600, False)]
+)
+def test_a_format_check_counts_only_shortly_before_an_abort(tmp_path, name, code, quiet_seconds, is_unclosed) -> None:
+    monitor = KillMonitor(tmp_path, ())
+    (tmp_path / name).write_bytes(pickle.dumps([1] * 99)[:50])
+    monitor._record_killed_writes(())
+    monitor._files.closed[name].closed_at -= quiet_seconds
+    if code == 143:
+        monitor.before_stop()
+    monitor.finish(False, code)
+    assert (name in UnclosedFiles.read(str(tmp_path)).mtimes_ns) == is_unclosed
+
+
 def test_the_time_between_the_last_write_and_an_abort_is_recorded(tmp_path: Path) -> None:
     assert marks_after(tmp_path, ["a.bin"], 137, quiet_seconds=60) == {"a.bin": Mark.PAUSED}
     record = UnclosedFiles.read(str(tmp_path))
