@@ -1,4 +1,8 @@
-"""Says from a path which saves of a run it belongs with. Only extensions and numbers may hold a file back."""
+"""Says from a path which saves of a run it belongs with.
+
+Extensions and numbers group the files. A word may hasten a snapshot or keep more, with one exception: only a file that
+`resembles_pointer` waits for the save that it names.
+"""
 
 import re
 
@@ -13,6 +17,7 @@ _TEMPORARY = re.compile(
     re.IGNORECASE,
 )
 _NUMBER = re.compile(r"[0-9]+")
+_OCCASIONAL = re.compile(r"best|final", re.IGNORECASE)
 POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
 _POINTER = re.compile(r"last|latest|current|checkpoint|ckpt", re.IGNORECASE)
 
@@ -59,6 +64,11 @@ def resembles_save(path: str) -> bool:
     if is_report(path) or mentions_data(path):
         return False
     return path.endswith(_STATE_ENDINGS) or mentions_state(path)
+
+
+def is_occasional(path: str, folder: str) -> bool:
+    """Whether a path below a directory is named like a best or final model, which most saves do not write."""
+    return _OCCASIONAL.search(path.removeprefix(folder)) is not None
 
 
 def resembles_pointer(path: str) -> bool:

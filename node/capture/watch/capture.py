@@ -310,8 +310,8 @@ class Capture:
         """Return whether a closed file is a save, and whether it is whole. Most other files are not checked.
 
         A file that is cut off raises Deferred while it may yet be finished, and for as long as it would replace a
-        whole save. Otherwise it counts as abandoned. In a run it keeps its name and is only no checkpoint, because
-        `spore run` has recorded the files whose writes may have been cut.
+        whole save. Otherwise it counts as abandoned. In a run, only a shorter file never replaces a save. Any other
+        keeps its name and is no checkpoint, because `spore run` has recorded the writes that may have been cut.
         """
         fd, path, status, _ = file
         was_save = path in self._listing.index.checkpoints
@@ -331,7 +331,8 @@ class Capture:
         replaces_whole_save = was_save or (is_save and replaces_finished)
         if self.settings.is_attempt:
             may_be_finished &= self.settings.is_supervised or not self.settings.unstored  # else it is the last flush
-            replaces_whole_save = was_save or (replaces_finished and status.st_size < self._listing.size_of(path))
+            may_be_finished &= is_of_run or is_selected or replaces_finished  # a word in its name delays no file
+            replaces_whole_save = replaces_finished and status.st_size < self._listing.size_of(path)
             is_save = False
         if may_be_finished or replaces_whole_save:
             raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, f"is incomplete: it {state.damage}"), 2.0)

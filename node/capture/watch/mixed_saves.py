@@ -5,8 +5,8 @@
 
 The steps are beside the state, in its *home* directory, or in the only subdirectory that has steps. Several such
 subdirectories are independent trainings. *Listed* files are those of the last snapshot. They show whether the program
-writes the halves together, and in which order. If spore wrongly awaits a half, such as an occasional best model, the
-snapshot has the save before, and the new files as `NAME~incomplete`.
+writes the halves together, and in which order. A copy of a step is no half, and neither is a best or final model. If
+spore wrongly awaits a half, the snapshot has the save before, and the new files as `NAME~incomplete`.
 """
 
 import math
@@ -18,12 +18,20 @@ from itertools import islice
 from operator import attrgetter
 
 from node.base.files.paths import name_of, parent_of
-from node.capture.watch.saves import ALIKE_MAX, FILES_MAX, INTERVAL_FACTOR, Save, SaveFinder, is_near, number_of
+from node.capture.watch.saves import (
+    ALIKE_MAX,
+    FILES_MAX,
+    INTERVAL_FACTOR,
+    Save,
+    SaveFinder,
+    copies_among,
+    is_near,
+    number_of,
+)
 from node.saves.checkpoints import NEVER_FINISHED
 from node.saves.growth import DOCUMENT_ENDINGS
-from node.saves.save_names import final_name, is_report, may_have_state, numbers_in, pattern_of
+from node.saves.save_names import final_name, is_occasional, is_report, may_have_state, numbers_in, pattern_of
 from node.saves.unclosed import PAUSE_SECONDS
-from protocol.steps import step_of
 from storage.snapshots.entries import Entry
 from storage.snapshots.listing import Listing, joined
 
@@ -90,7 +98,7 @@ class MixedSaves:
         return Save(folder) if save is None or save.is_new_directory else save
 
     def _is_stateless_step(self, folder: str, files: Iterable[str] = ()) -> bool:
-        """Whether a directory has one step, and only one kind of state file. With a second kind it is whole."""
+        """Whether a directory has a number, and at most one pattern of state files. One with more is a whole save."""
         if not numbers_in(final_name(folder)):
             return False
         paths = [*files]
@@ -113,10 +121,11 @@ class MixedSaves:
         return home
 
     def _has_state(self, folder: str) -> bool:
-        """Whether a directory has a state file without a step. No document is matched across directories."""
-        paths = (*self._overwritten_in(folder).files, *self._finder.one_per_series(folder))
+        """Whether a directory has a state file that is no step. No document is matched across directories."""
+        overwritten = self._overwritten_in(folder)
+        paths = (*overwritten.files, *self._finder.one_per_series(folder))
         files = (path for path in paths if path not in self._listing.folders)
-        return any(may_have_state(path) and step_of(name_of(path)) is None for path in files)
+        return any(may_have_state(path) and not _is_numbered(path, overwritten) for path in files)
 
     def _has_series(self, folder: str) -> bool:
         if folder in self._numbered:
@@ -133,20 +142,28 @@ class MixedSaves:
             return []
         has_state = self._has_state(overwritten.folder)
         steps = self._new_steps(folder, overwritten, has_state)
+        listed_steps = self._listed_steps(folder, overwritten, has_state)
+        listed_states = self._listed_states(overwritten)
+        copies = {entry.path for entry in copies_among(listed_states, listed_steps)}
+        paths = [*states, *(path for step in steps for path in step.paths)]
+        paths += [entry.path for entry in (*listed_steps, *listed_states)]
+        optional = copies | _occasional_among(paths, overwritten.folder)
+        states = [path for path in states if path not in optional]
+        steps = [step for step in steps if not optional.issuperset(step.paths)]
         if not (states or steps):
             return []
-        last = self._last_pair(folder, overwritten, has_state, next_save=steps[0] if steps else overwritten)
+        last = _last_pair(listed_steps, listed_states, optional, next_save=steps[0] if steps else overwritten)
         if last is None:
-            is_first = states and steps and not any(map(self._finder.predecessors, (*states, *steps[-1].paths)))
-            return steps[-1:] if is_first else []
+            return steps if states else []
 
         state_at = max((overwritten.files[path].st_mtime for path in states), default=-math.inf)
         matched = [step for step in steps if step.mtime <= state_at]
         later = steps[len(matched) :]
         if states and _is_state_ahead(last, state_at, matched):
+            has_copy_of_step = not copies.isdisjoint(overwritten.files)
             if later:
                 matched.append(later.pop(0))
-            elif not all(map(is_report, states)):  # a document may change at every step
+            elif not (has_copy_of_step or all(map(is_report, states))):  # a document may change at every step
                 overwritten.missing_half = pattern_of(last.step.path)
         # The program has yet to write this step's state. With a delay of 0, either half may come first.
         if later and last.state_delay_ns >= 0:
@@ -154,16 +171,6 @@ class MixedSaves:
             newest.missing_half = last.state.path
             self._saves[newest.folder, newest.number] = newest
         return matched
-
-    def _last_pair(self, folder: str, overwritten: Save, has_state: bool, next_save: Save) -> _LastPair | None:
-        """Return None if the last snapshot does not show that a step and a state belong together."""
-        steps = self._listed_steps(folder, overwritten, has_state)
-        states = self._listed_states(overwritten)
-        step = max(steps, key=_BY_TIME, default=None)
-        state = max(states, key=_BY_TIME, default=None)
-        if not (step and state and _were_one_save(step, state, next_save)):
-            return None
-        return _LastPair(step, state)
 
     def _new_steps(self, folder: str, overwritten: Save, has_state: bool) -> list[Save]:
         """Return the new numbered saves, without torn ones that the command has left behind."""
@@ -202,6 +209,26 @@ class MixedSaves:
 
 def _may_be_half(path: str) -> bool:
     return may_have_state(path) or path.endswith(DOCUMENT_ENDINGS)
+
+
+def _occasional_among(paths: Collection[str], home: str) -> set[str]:
+    """Return the best and final models among some paths. A word that all of them have distinguishes none."""
+    occasional = {path for path in paths if is_occasional(path, home)}
+    return set() if occasional.issuperset(paths) else occasional
+
+
+def _last_pair(
+    steps: Iterable[Entry], states: Iterable[Entry], optional: Collection[str], next_save: Save
+) -> _LastPair | None:
+    """Return None if the listed files do not show that a step and a state belong together.
+
+    The newest overwritten file need not be the state, because an evaluation may write one between two saves.
+    """
+    step = max((entry for entry in steps if entry.path not in optional), key=_BY_TIME, default=None)
+    if step is None:
+        return None
+    halves = [entry for entry in states if entry.path not in optional and _were_one_save(step, entry, next_save)]
+    return _LastPair(step, max(halves, key=_BY_TIME)) if halves else None
 
 
 def _is_state_ahead(last: _LastPair, state_at: float, matched: Sequence[Save]) -> bool:

@@ -17,7 +17,7 @@ from node.capture.watch.settings import Settings
 from node.ingest.files.pacing import BUSY_SECONDS, INCOMPLETE_SECONDS
 from node.saves.checkpoints import is_cut_off, is_usable_without_close
 from node.saves.inspection import has_writer
-from node.saves.save_names import final_name, has_state_ending, may_have_state
+from node.saves.save_names import final_name, has_state_ending, may_have_state, pattern_of
 from node.saves.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles
 from protocol.errors import Code, Reason
 from storage.blobstore.mappings import COARSE_TICK_NS
@@ -70,10 +70,14 @@ class SaveGate:
         torn = [path for path in save.files if path in record.mtimes_ns]
         if any(save.files[path].st_mtime > save.mtime - PAUSE_SECONDS for path in torn):
             raise Deferred(UNCLOSED, 10.0)
+        open_files = []
         for path in save.files:
-            is_needed = has_state_ending(path) and save.is_in_new_directory(path)
-            if has_writer(Path(self._root, path)) and (is_needed or self.may_wait_for(save, path)):
-                raise Deferred(OPEN, 1.0)
+            if has_writer(Path(self._root, path)):
+                if self.may_wait_for(save, path):
+                    raise Deferred(OPEN, 1.0)
+                open_files.append(path)
+        if open_files and _has_stalled_rank(save, open_files):
+            raise Deferred(OPEN, 1.0)
 
     def require_undoubted(self, save: Save, finder: SaveFinder, record: UnclosedFiles, settings: Settings) -> None:
         """Raise Deferred if a save has fewer or shorter files than its predecessor."""
@@ -111,6 +115,13 @@ class SaveGate:
         is_overdue = bool(save.files) and not self.may_wait_for(save, save.last_written)
         if settings.is_supervised and waited_seconds < seconds and not is_overdue:
             raise Deferred(CHANGING, seconds - waited_seconds)
+
+
+def _has_stalled_rank(save: Save, open_files: list[str]) -> bool:
+    """Whether a new directory has an open shard beside a closed one. Any other file may stay open for the whole run."""
+    closed_patterns = set(map(pattern_of, save.files.keys() - open_files))
+    shards = (path for path in open_files if has_state_ending(path) and save.is_in_new_directory(path))
+    return any(pattern_of(path) in closed_patterns for path in shards)
 
 
 def was_written_last(save: Save, record: UnclosedFiles) -> bool:

@@ -41,6 +41,7 @@ from node.saves.save_names import (
     final_name,
     final_path,
     has_state_ending,
+    is_occasional,
     is_report,
     may_have_state,
     numbers_in,
@@ -61,6 +62,7 @@ COUNTER_BYTES_MAX = 32  # a text file of this size has a step or a score, and is
 UNNUMBERED = ()  # the number of the files that each save overwrites
 ALIKE_MAX = 16  # a directory with more entries of one extension is a collection of items
 LARGE_SHARE = 0.25  # of a save's largest file; a program pauses for long only to gather that much data
+WRITE_BYTES_PER_SECOND = 50 << 20  # of a slow disk; a file's time is that of the end of its write
 
 _RANK = re.compile(r"(?:rank|shard|part)[-_]?[0-9]+")
 _SEPARATE_NUMBER = re.compile(r"(?<![a-z0-9])[0-9]+(?![a-z0-9])", re.IGNORECASE)  # unlike that of `resnet50`
@@ -85,7 +87,7 @@ class FileRole(Enum):
     """Which save a written file belongs to, and why."""
 
     LOG = "none, because it is named like a log, and is or was too large for a counter"
-    NUMBERED = "that of the files beside it with its number, because it has a step, or is new and has a number"
+    NUMBERED = "that of the files beside it with its number, because it is new and has a number"
     UNRECOGNIZED = "none, because it is new, has no number and is an item or has no extension of a save"
     PART_OF_PARENT = "that of the directory above, because it is overwritten, like `last/actor/model.pt`"
     UNNUMBERED = "that of its directory's unnumbered files, because it is overwritten or may have a state"
@@ -294,7 +296,7 @@ class SaveFinder:
         folder = parent_of(path)
         name = final_name(path)
         is_overwritten = name in self._listing.folders.get(folder, ())
-        if step_of(name) is not None or (number_of(name) and not is_overwritten):
+        if number_of(name) and not is_overwritten:
             return FileRole.NUMBERED
         if not is_overwritten and (not may_have_state(path) or self._is_crowded(path)):
             return FileRole.UNRECOGNIZED
@@ -449,7 +451,8 @@ class SaveFinder:
         if not state_files:
             return []
         first_written = min(state_files, key=lambda path: save.files[path].st_mtime)
-        return [self._files_after(previous, save) for previous in self.predecessors(first_written)]
+        recent = [self._files_after(previous, save) for previous in self.predecessors(first_written)]
+        return [_without_optional(files, save) for files in recent]
 
     def _files_in(self, previous: Entry, save: Save) -> list[Entry]:
         """Return the files of an earlier directory, without those that an evaluation added to it later."""
@@ -471,7 +474,8 @@ class SaveFinder:
         entries = list(filter(None, map(self._listing.get, alike)))
         later = [entry for entry in entries if entry.mtime_ns >= first.mtime_ns and not is_report(entry.path)]
         saved_at = save.mtime
-        return [entry for entry in later if self.may_be_saved(entry) and is_near(entry, first, saved_at)]
+        near = [entry for entry in later if self.may_be_saved(entry) and is_near(entry, first, saved_at)]
+        return _without_other_trainings(near, first)
 
     def may_be_saved(self, entry: Entry) -> bool:
         """Whether a listed file may be written with every save."""
@@ -491,6 +495,35 @@ def _key_of(path: str, role: FileRole) -> SaveKey | None:
         case FileRole.UNNUMBERED:
             return SaveKey(folder, UNNUMBERED)
     return None
+
+
+def _without_other_trainings(files: Iterable[Entry], first: Entry) -> list[Entry]:
+    """Leave out the files in other directories that did not directly follow a file of the save that `first` began."""
+    kept = []
+    written_ns = first.mtime_ns
+    for entry in sorted(files, key=lambda entry: entry.mtime_ns):
+        pause_seconds = (entry.mtime_ns - written_ns) / 1e9 - entry.size / WRITE_BYTES_PER_SECOND
+        if parent_of(entry.path) == parent_of(first.path) or pause_seconds <= PAUSE_SECONDS:
+            kept.append(entry)
+            written_ns = entry.mtime_ns
+    return kept
+
+
+def _without_optional(files: list[Entry], save: Save) -> list[Entry]:
+    """Leave out the files of an earlier save that this one need not write: best models, and copies of what it has."""
+    if not any(is_occasional(path, save.folder) for path in save.files):
+        files = [entry for entry in files if not is_occasional(entry.path, save.folder)]
+    patterns = set(map(pattern_of, save.files))
+    absent = [entry for entry in files if pattern_of(entry.path) not in patterns]
+    overwritten = [entry for entry in files if entry.path in save.files]
+    copies = {entry.path for entry in copies_among(absent, overwritten)}
+    return [entry for entry in files if entry.path not in copies]
+
+
+def copies_among(files: Iterable[Entry], originals: Iterable[Entry]) -> list[Entry]:
+    """Return the files that have the content of an original. Small files, such as counters, may be equal by chance."""
+    hashes = {entry.text for entry in originals if entry.size >= COMPARED_BYTES_MIN}
+    return [entry for entry in files if entry.text in hashes]
 
 
 def _may_be_state(path: str) -> bool:

@@ -25,18 +25,24 @@ def run(tmp_path):
     return Run(tmp_path)
 
 
-def save(run, step, names, gap_seconds=0.1):
+def content(path, step=4):
+    """Return a file's bytes. Those of a numbered file differ from those of an overwritten one, which is no copy."""
+    return (OLD if step == 3 else NEW) + bytes([any(map(str.isdigit, path))])
+
+
+def save(run, step, names, gap_seconds=0.1, are_copies=False):
     """Write files of a step, and return their paths. Step 3 is stored."""
     paths = [name.format(step) for name in names]
     for position, path in enumerate(paths):
-        os.utime(write(run.top / path, OLD if step == 3 else NEW), (0, step * 100.1 + position * gap_seconds))
+        data = content(paths[0] if are_copies else path, step)
+        os.utime(write(run.top / path, data), (0, step * 100.1 + position * gap_seconds))
     if step == 3:
         assert not run.update().pending
     return paths
 
 
 def whole(step, names):
-    return {name.format(step): OLD if step == 3 else NEW for name in names}
+    return {name.format(step): content(name.format(step), step) for name in names}
 
 
 def unit(path):
@@ -45,7 +51,7 @@ def unit(path):
 
 
 def kept(paths):
-    return {path.replace(unit(path), f"{unit(path)}~incomplete"): NEW for path in paths}
+    return {path.replace(unit(path), f"{unit(path)}~incomplete"): content(path) for path in paths}
 
 
 @both_orders
@@ -93,17 +99,29 @@ def test_a_save_that_was_not_read_in_time_counts_only_with_its_state(run, names,
     last = save(run, 5, names[:1])
     run.mark(last[0], Mark.LAST)
     run.update(ended=True)
-    expected = kept(missed) if last == [STATE] else dict.fromkeys(missed, NEW) | kept(last)
+    expected = kept(missed) if last == [STATE] else whole(4, names) | kept(last)
     assert run.files() == whole(3, names) | expected
 
 
-@pytest.mark.parametrize("other", ["best.msgpack", "samples.npz", "xqzvkwp.bin", "heartbeat"])
+@pytest.mark.parametrize("other", ["last.msgpack", "samples.npz", "xqzvkwp.bin", "heartbeat"])
 @pytest.mark.parametrize(("count", "mark"), [(1, Mark.LAST), (2, Mark.UNCLOSED)])
 def test_the_extension_of_a_file_that_accompanies_the_steps_decides_whether_it_is_a_half(run, other, count, mark):
     save(run, 3, (MODEL, other))
     run.mark(save(run, 4, (MODEL, other)[:count])[-1], mark)
     run.update(ended=True)
     assert (MODEL.format(4) in run.files()) == (other == "heartbeat")
+
+
+@pytest.mark.parametrize(
+    ("other", "is_copy"),
+    [("best.msgpack", False), ("final.msgpack", False), ("last.msgpack", True), ("xqzvkwp.msgpack", True)],
+)
+@pytest.mark.parametrize(("count", "mark"), [(1, Mark.LAST), (2, Mark.UNCLOSED)])
+def test_an_independent_file_does_not_cost_a_numbered_save(run, other, is_copy, count, mark):
+    save(run, 3, (MODEL, other), are_copies=is_copy)
+    run.mark(save(run, 4, (MODEL, other)[:count])[-1], mark)
+    run.update(ended=True)
+    assert run.files()[MODEL.format(4)] == content(MODEL.format(4))
 
 
 @both_orders
@@ -115,9 +133,8 @@ def test_files_that_are_saved_at_different_times_do_not_wait_for_each_other(run,
 
 @pytest.mark.parametrize("names", [("epoch-{}.chk", "model.chk"), ("checkpoint.chk", "checkpoint{:04}.chk")])
 def test_a_model_is_whole_without_its_occasional_copy(run, names):
-    """`spore run` marks no file that it has seen to be a save by itself; see `tests/node/run/test_kills.py`."""
-    save(run, 3, names)
-    save(run, 4, names[:1])
+    save(run, 3, names, are_copies=True)
+    run.mark(save(run, 4, names[:1])[0], Mark.LAST)
     assert not interrupted_save(str(run.top), run.listing, None, Attempt(0, 2**63))
     assert not run.update(ended=True).pending
 
@@ -129,7 +146,8 @@ def test_trainings_in_sibling_directories_do_not_block_each_other(run, states):
     ours, theirs, *_ = save(run, 4, names)
     run.mark(theirs, Mark.UNCLOSED)
     run.update(ended=True)
-    assert run.files()[ours] == run.files()[states[0]] == NEW
+    assert run.files()[ours] == content(ours)
+    assert run.files()[states[0]] == content(states[0])
 
 
 @both_orders

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from node.commands.restore.interrupted import interrupted_save
+from node.ingest.files.pacing import INCOMPLETE_SECONDS
 from node.saves.unclosed import Mark
 from protocol.runs.local_files import Attempt
 from tests.support.components.run_snapshots import NEW, OLD, Run
@@ -14,7 +15,7 @@ from tests.support.disks.trees import write
 
 VOCABULARIES = {
     "common": {"one": "model", "two": "optimizer", "top": "last", "ending": ".pkl"},
-    "data": {"one": "samples", "two": "best", "top": "results", "ending": ".npz"},
+    "data": {"one": "samples", "two": "scores", "top": "results", "ending": ".npz"},
     "random": {"one": "xqzvkwp", "two": "hjtrbnc", "top": "mgdlfsy", "ending": ".bin"},
 }
 LAYOUTS = {
@@ -33,10 +34,13 @@ def run(tmp_path):
     return Run(tmp_path)
 
 
-def written(run, paths, content, began, gap_seconds=0.1):
+def written(run, paths, content, began, gap_seconds=0.1, are_copies=False):
+    """Write files in this order, and return their contents. Each differs from the others, unless they `are_copies`."""
+    files = {}
     for position, path in enumerate(paths):
-        os.utime(write(run.top / path, content), (0, began + position * gap_seconds))
-    return dict.fromkeys(paths, content)
+        files[path] = content if are_copies else content + b"\0" * position
+        os.utime(write(run.top / path, files[path]), (0, began + position * gap_seconds))
+    return files
 
 
 def under_own_names(run):
@@ -80,6 +84,96 @@ def test_the_saves_of_a_second_fold_keep_their_names(run, words, steps):
     new = written(run, [path], NEW, 1200.5)
     run.mark(path, Mark.LAST)
     assert under_own_names(run) == old | new
+
+
+@pytest.mark.parametrize("between", ["{top}.json", "{top}{ending}", "best{ending}"])
+@pytest.mark.parametrize(("count", "mark"), [(1, Mark.LAST), (2, Mark.UNCLOSED)])
+def test_an_evaluation_between_two_saves_does_not_separate_their_halves(run, words, between, count, mark):
+    old = written(run, [name.format(step=1, **words) for name in LAYOUTS["mixed"]], OLD, 1000.5)
+    old |= written(run, [between.format(**words)], b"{}", 1500.5)
+    assert under_own_names(run) == old
+    new = written(run, [name.format(step=2, **words) for name in LAYOUTS["mixed"][:count]], NEW, 2000.5)
+    run.mark([*new][-1], mark)
+    assert under_own_names(run) == old
+
+
+def test_a_step_is_held_back_with_its_torn_state_although_the_last_ones_were_far_apart(run, words):
+    old = written(run, [name.format(step=1, **words) for name in LAYOUTS["mixed"]], OLD, 1000.5, gap_seconds=500)
+    assert under_own_names(run) == old
+    new = written(run, [name.format(step=2, **words) for name in LAYOUTS["mixed"]], NEW, 2000.5)
+    run.mark([*new][-1], Mark.UNCLOSED)
+    assert under_own_names(run) == old
+
+
+@pytest.mark.parametrize(
+    ("layout", "are_copies"),
+    [
+        (("{one}{ending}", "{two}{ending}"), True),
+        (("{one}_{step}{ending}", "{two}{ending}"), True),
+        (("{one}{ending}", "{one}_{step}{ending}", "{two}{ending}"), True),
+        (("{one}{ending}", "best{ending}"), False),
+        (("{one}_{step}{ending}", "{two}{ending}", "{one}_best{ending}"), False),
+        (("{top}/{one}/a{ending}", "{top}/best/a{ending}"), False),
+    ],
+)
+def test_a_save_is_whole_without_the_best_model_of_the_save_before(run, words, layout, are_copies):
+    old = written(run, [name.format(step=1, **words) for name in layout], OLD, 1000.5, are_copies=are_copies)
+    assert under_own_names(run) == old
+    new = written(run, [name.format(step=2, **words) for name in layout[:-1]], NEW, 2000.5, are_copies=are_copies)
+    run.mark([*new][-1], Mark.LAST)
+    assert under_own_names(run) == old | new
+
+
+@pytest.mark.parametrize("layout", ["overwritten", "mixed"])
+def test_the_files_of_a_best_model_await_each_other(run, words, layout):
+    old = written(run, ["best_" + name.format(step=1, **words) for name in LAYOUTS[layout]], OLD, 1000.5)
+    assert under_own_names(run) == old
+    (path,) = written(run, ["best_" + LAYOUTS[layout][0].format(step=2, **words)], NEW, 2000.5)
+    run.mark(path, Mark.LAST)
+    assert under_own_names(run) == old
+
+
+def test_trainings_that_save_minutes_apart_do_not_await_each_other(run, words):
+    paths = [name.format(**words) for name in LAYOUTS["overwritten directories"]]
+    old = written(run, paths, OLD, 1000.5, gap_seconds=300)
+    assert under_own_names(run) == old
+    new = written(run, paths[:1], NEW, 4600.5)
+    run.mark(paths[0], Mark.LAST)
+    assert under_own_names(run) == old | new
+
+
+@pytest.mark.parametrize("stem", ["model100", "dqn100", "fold_1"])
+def test_an_overwritten_file_with_a_number_belongs_to_the_other_overwritten_ones(run, words, stem):
+    paths = ["{one}{ending}".format(**words), stem + words["ending"]]
+    old = written(run, paths, OLD, 1000.5)
+    assert under_own_names(run) == old
+    written(run, paths, NEW, 2000.5)
+    run.mark(paths[-1], Mark.UNCLOSED)
+    assert under_own_names(run) == old
+
+
+@pytest.mark.parametrize("has_predecessor", [False, True])
+def test_a_file_that_stays_open_holds_back_its_new_directory_only_for_a_while(run, words, has_predecessor, monkeypatch):
+    names = ("{top}_{fold}/{one}.chk", "{top}_{fold}/{two}.chk")
+    if has_predecessor:
+        run.saved_earlier(*(name.format(fold=1, **words) for name in names))
+    model, buffer = written(run, [name.format(fold=2, **words) for name in names], NEW, time.time() - 1)
+    with (run.top / buffer).open("r+b"):
+        run.update()
+        assert model not in run.paths()
+        for clock in (time.time, time.monotonic):
+            monkeypatch.setattr(time, clock.__name__, lambda real=clock: real() + INCOMPLETE_SECONDS + 1)
+        run.update()
+        assert model in run.paths()
+
+
+def test_a_longer_file_that_only_its_format_calls_cut_off_replaces_the_one_before(run, words):
+    path = "{one}{ending}".format(**words)
+    old = written(run, [path], pickle.dumps(list(range(3000))), 1000.5)
+    assert under_own_names(run) == old
+    new = written(run, [path], pickle.dumps(list(range(4000)))[:-9], 2000.5)
+    assert under_own_names(run) == new
+    assert path not in run.listing.index.checkpoints
 
 
 def test_a_torn_item_does_not_hold_back_the_finished_ones(run, words):

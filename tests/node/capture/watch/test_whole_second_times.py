@@ -54,12 +54,12 @@ def test_a_kill_does_not_discredit_a_save_that_was_read_within_its_second(run):
 
 def test_files_that_were_written_in_adjacent_seconds_are_one_save(run):
     write_at(run.top / "actor.chk", OLD, 1000)
-    write_at(run.top / "critic.chk", OLD, 1001)
+    write_at(run.top / "critic.chk", OLD * 2, 1001)
     run.update()
     write_at(run.top / "actor.chk", NEW, 1003)
     run.mark("actor.chk", Mark.LAST)
     run.update(ended=True)
-    assert run.files() == {"actor.chk": OLD, "critic.chk": OLD, "actor.chk~incomplete": NEW}
+    assert run.files() == {"actor.chk": OLD, "critic.chk": OLD * 2, "actor.chk~incomplete": NEW}
 
 
 def test_a_deleted_save_stays_while_the_pointer_to_its_successor_waits(run, monkeypatch):
