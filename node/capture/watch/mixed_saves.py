@@ -5,7 +5,7 @@
 
 The steps are beside the state, in its *home* directory, or in the only subdirectory that has steps. Several such
 subdirectories are independent trainings. *Listed* files are those of the last snapshot. They show whether the program
-writes the halves together, and in which order. A copy of a step is no half, and neither is a best or final model. If
+writes the halves together, and in which order. A best or final model is no half, and a missing copy is not awaited. If
 spore wrongly awaits a half, the snapshot has the save before, and the new files as `NAME~incomplete`.
 """
 
@@ -147,12 +147,14 @@ class MixedSaves:
         copies = {entry.path for entry in copies_among(listed_states, listed_steps)}
         paths = [*states, *(path for step in steps for path in step.paths)]
         paths += [entry.path for entry in (*listed_steps, *listed_states)]
-        optional = copies | _occasional_among(paths, overwritten.folder)
-        states = [path for path in states if path not in optional]
-        steps = [step for step in steps if not optional.issuperset(step.paths)]
+        occasional = _occasional_among(paths, overwritten.folder)
+        states = [path for path in states if path not in occasional]
+        steps = [step for step in steps if not occasional.issuperset(step.paths)]
         if not (states or steps):
             return []
-        last = _last_pair(listed_steps, listed_states, optional, next_save=steps[0] if steps else overwritten)
+        last = _last_pair(
+            listed_steps, listed_states, copies | occasional, next_save=steps[0] if steps else overwritten
+        )
         if last is None:
             return steps if states else []
 

@@ -112,16 +112,22 @@ def test_the_extension_of_a_file_that_accompanies_the_steps_decides_whether_it_i
     assert (MODEL.format(4) in run.files()) == (other == "heartbeat")
 
 
-@pytest.mark.parametrize(
-    ("other", "is_copy"),
-    [("best.msgpack", False), ("final.msgpack", False), ("last.msgpack", True), ("xqzvkwp.msgpack", True)],
-)
+@pytest.mark.parametrize("other", ["best.msgpack", "final.msgpack"])
 @pytest.mark.parametrize(("count", "mark"), [(1, Mark.LAST), (2, Mark.UNCLOSED)])
-def test_an_independent_file_does_not_cost_a_numbered_save(run, other, is_copy, count, mark):
-    save(run, 3, (MODEL, other), are_copies=is_copy)
+def test_an_independent_file_does_not_cost_a_numbered_save(run, other, count, mark):
+    save(run, 3, (MODEL, other))
     run.mark(save(run, 4, (MODEL, other)[:count])[-1], mark)
     run.update(ended=True)
     assert run.files()[MODEL.format(4)] == content(MODEL.format(4))
+
+
+@pytest.mark.parametrize("other", [STATE, "last.msgpack", "xqzvkwp.msgpack"])
+@pytest.mark.parametrize(("count", "mark"), [(1, Mark.LAST), (2, Mark.UNCLOSED)])
+def test_a_copy_holds_back_its_step_only_if_it_is_torn(run, other, count, mark):
+    save(run, 3, (MODEL, other), are_copies=True)
+    run.mark(save(run, 4, (MODEL, other)[:count])[-1], mark)
+    run.update(ended=True)
+    assert (MODEL.format(4) in run.files()) == (count == 1)
 
 
 @both_orders
