@@ -1,7 +1,6 @@
 """Says from a path which saves of a run it belongs with.
 
-Extensions and numbers group the files. A word may hasten a snapshot or keep more, with one exception: only a file that
-`resembles_pointer` waits for the save that it names.
+Extensions and numbers group the files. A word may hasten a snapshot or keep more, and helps a restore find a pointer.
 """
 
 import re

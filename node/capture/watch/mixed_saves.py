@@ -156,7 +156,9 @@ class MixedSaves:
             listed_steps, listed_states, copies | occasional, next_save=steps[0] if steps else overwritten
         )
         if last is None:
-            return steps if states else []
+            if not self._torn.isdisjoint(states):
+                return steps
+            return steps[-1:] if states else []  # the others may be a large cache, which must not delay the state
 
         state_at = max((overwritten.files[path].st_mtime for path in states), default=-math.inf)
         matched = [step for step in steps if step.mtime <= state_at]

@@ -97,10 +97,11 @@ def test_an_evaluation_between_two_saves_does_not_separate_their_halves(run, wor
     assert under_own_names(run) == old
 
 
-def test_a_step_is_held_back_with_its_torn_state_although_the_last_ones_were_far_apart(run, words):
+def test_steps_are_held_back_with_their_torn_state_although_the_last_ones_were_far_apart(run, words):
     old = written(run, [name.format(step=1, **words) for name in LAYOUTS["mixed"]], OLD, 1000.5, gap_seconds=500)
     assert under_own_names(run) == old
-    new = written(run, [name.format(step=2, **words) for name in LAYOUTS["mixed"]], NEW, 2000.5)
+    for step in (2, 3):
+        new = written(run, [name.format(step=step, **words) for name in LAYOUTS["mixed"]], NEW, step * 1000.5)
     run.mark([*new][-1], Mark.UNCLOSED)
     assert under_own_names(run) == old
 
