@@ -127,10 +127,11 @@ class Observation:
         with self._lock:
             self.close()
             self._reads = Reads(existing, expected.folders, expected.roots)
+            changes = _changes_of(expected.files) if self.has_gap else []
+            self._reads.forget([path for _, path in changes])
             self._is_lost = self.has_gap and expected.has_other_writers  # their reads have caused no events
-            if self.has_gap and not self._is_lost:
-                for access, path in _changes_of(expected.files):
-                    self._note(access, path)
+            for access, path in changes:
+                self._note(access, path)
 
     def poll(self, has_ended: bool = False) -> None:
         """Judge what the command has done since the last call."""
@@ -215,7 +216,7 @@ class Observation:
         if kind_of(path) in self._kinds:
             self._written_kinds.add(kind_of(path))
         if path in self._history.position:
-            is_training = path in self._history.saves
+            is_training = path in self._history.saves if self._history.has_progress else path == newest
         else:  # a start-up file may have a new path in each attempt too
             is_like_newest = kind_of(path) == kind_of(newest) or os.path.dirname(path) == os.path.dirname(newest)
             is_training = is_like_newest and not is_initial(name_of(path), name_of(newest))
@@ -236,6 +237,10 @@ class Observation:
     def _is_reliable(self) -> bool:
         """Whether a command that was not seen to read has read nothing. Automatic resume proves the opposite."""
         return not (self._is_lost or self.has_gap or self.is_auto_resumed)
+
+    @property
+    def resumed_from(self) -> str | None:
+        return self._judge.resumed_from
 
     @property
     def has_started_over(self) -> bool:

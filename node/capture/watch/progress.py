@@ -44,6 +44,7 @@ class Progress:
         self._causes: set[Cause] = set()  # for which this watch has protected a snapshot
         index = listing.index
         self.checkpoints = {path: Saved(ns, index.depths.get(path, 0)) for path, ns in index.checkpoints.items()}
+        self._restored = self.checkpoints
         self._changes = _Changes(earlier=self.checkpoints)
         listing.rewritten.clear()
 
@@ -70,7 +71,7 @@ class Progress:
         before = self.checkpoints
         probe = self._probe
         if self._registration.is_attempt:
-            probe.trail.record(self._listing)
+            probe.trail.record(self._listing, probe.observation and probe.observation.resumed_from)
             added = index.checkpoints.keys() - before.keys()
             self._changes.has_repeated |= any(is_within_any(path, added) for path in probe.trail.repeated)
         if index.checkpoints != {path: each.saved_ns for path, each in before.items()}:
@@ -121,7 +122,7 @@ class Progress:
         overwritten = {path: saved_ns for path, saved_ns in peers_now.items() if path in peers}
         settled = {path: ns for path, ns in peers_now.items() if series_key(path) not in self._changes.rewriting}
         has_lower_step = regressions.saved_lower_step(peers | overwritten, settled)
-        if has_lower_step and (self._changes.has_repeated or not self._registration.is_attempt):
+        if has_lower_step and (not self._registration.is_attempt or self._has_restarted(peers | overwritten, settled)):
             return Cause.STEP_FELL
         previous = self._newest_among(earlier) or ""
         newest = self.newest() or ""
@@ -136,6 +137,12 @@ class Progress:
         self._changes.is_renumbered = self._cause_of_command() is not Cause.NOT_RESUMED
         is_descendant = descent.includes(newest) and previous not in peers
         return None if is_descendant else Cause.DOUBTED
+
+    def _has_restarted(self, earlier: Mapping[str, int], now: Mapping[str, int]) -> bool:
+        """Whether a lower step is a trainer's restart within this attempt, and not the next result of a batch job."""
+        own = {path: ns for path, ns in earlier.items() if self._restored.get(path, Saved(0, 0)).saved_ns != ns}
+        directories = {path: ns for path, ns in now.items() if path in self._listing.folders and path not in earlier}
+        return self._changes.has_repeated or regressions.saved_lower_step(own, directories)
 
     def has_edits(self) -> bool:
         """Whether a file other than a log was added, changed or removed. That is assumed if too many were to tell."""

@@ -109,6 +109,12 @@ class Reads:
             self._accesses = []
             return accesses
 
+    def forget(self, paths: Collection[str]) -> None:
+        """Report no reads of these files, because the command has written them before this observation began."""
+        with self._lock:
+            for path in paths:
+                self._files.pop(path, None)
+
     def open_unnoticed(self, open_file: Callable[[], int]) -> int:
         """Call a function that opens a file, and discard the event of that open. Raises OSError."""
         with self._lock:

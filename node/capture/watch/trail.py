@@ -61,8 +61,11 @@ class Trail:
                     _add(paths, path, FirstWrite(file.first_ns, file.is_rewritten))
             self.paths = paths
 
-    def record(self, listing: Listing) -> None:
-        """Add the writes since the last update, and put the trail into the index. Runs in the watch's thread."""
+    def record(self, listing: Listing, loaded: str | None = None) -> None:
+        """Add the writes since the last update, and put the trail into the index. Runs in the watch's thread.
+
+        If the command writes the file that it has `loaded`, the run keeps rewriting it, if only once per attempt.
+        """
         with self._lock:
             paths = dict(self.paths)
             self.repeated = set()
@@ -70,6 +73,8 @@ class Trail:
                 self._note(paths, path, role_of(path, self.globs), FirstWrite(first_ns, self._closes[path] > 1))
             for path in listing.rewritten:
                 self._note_listed(paths, listing, path)
+                if path in paths and f"{self.root}/{path}" == loaded:
+                    _add(paths, path, FirstWrite(0, is_rewritten=True))
             self.paths = listing.index.trail = paths
             if len(paths) >= FIRST_PATHS_MAX:
                 self.close()

@@ -107,10 +107,12 @@ def test_only_a_command_that_starts_over_is_stopped_although_the_agent_restarts(
         project = machine.outputs.parent
         command = [sys.executable, "-c", AROUND_A_RESTART, machine.outputs]
         (project / "down").touch()
-        (project / "plan").write_text("save")
+        (project / "back").touch()
+        (project / "plan").write_text("save save")
         assert machine.run(name, command) == 3, machine.said()
         first = set_up.snapshots(machine, name)[0]["snapshot"]
         (project / "down").unlink()
+        (project / "back").unlink()
         (project / "plan").write_text(plan)
         machine.start(name, command).heard("waits until down")
         machine.agent.kill()

@@ -173,7 +173,10 @@ def test_each_directory_returns_to_its_state_before_the_stopped_attempt(
         return machine.start(run_of(machine), ["sh", "-c", 'eval "$PART"'], "--dir", "main")
 
     with rent(set_up, tmp_path / "a") as first, rent(set_up, tmp_path / "b") as second:
-        assert attempt(first, f"echo 900 | tee {saves}/ckpt.pt >{logs}/loss.csv; exit 3").wait() == 3, first.said()
+        assert (
+            attempt(first, f"echo 8 >{saves}/ckpt.pt; echo 900 | tee {saves}/ckpt.pt >{logs}/loss.csv; exit 3").wait()
+            == 3
+        ), first.said()
         attempt(first, f"echo 1 >{logs}/loss.csv; {AWAITS_GO}; echo 100 >{saves}/ckpt.pt").heard("ready")
         snapshot(first, str(first.cwd / logs))
         (first.disk / "go").touch()

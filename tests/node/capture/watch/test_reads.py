@@ -100,6 +100,19 @@ def test_a_command_is_judged_by_what_it_does_to_the_saves(tmp_path, restored, sc
         assert state_of(probe) == state
 
 
+def test_reading_a_save_from_the_gap_is_not_reading_the_restored_one(tmp_path):
+    restore(tmp_path, "a.pt", "b.pt")
+    with closing(observed(tmp_path)) as probe:
+        expected = probe.observation.expected
+    write(tmp_path / "b.pt", b"new")
+    with closing(Observation(expected, has_gap=True)) as observation:
+        observation.begin()
+        observation.has_gap = False
+        (tmp_path / "b.pt").read_bytes()
+        observation.poll()
+        assert observation.verdict().state == runs.UNREAD
+
+
 def test_events_after_an_overflow_are_ignored(tmp_path, monkeypatch):
     restore(tmp_path, "a.pt")
     with closing(observed(tmp_path)) as probe:
