@@ -1,4 +1,4 @@
-"""Connects one watch with the observation of its attempt's command, which ranks checkpoints and may end snapshots."""
+"""Connects one watch with the observation of its attempt's command, which can withhold its snapshots."""
 
 import os
 from collections.abc import Mapping, Sequence

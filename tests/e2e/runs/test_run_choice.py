@@ -115,7 +115,7 @@ def test_a_restart_that_reads_old_checkpoints_does_not_displace_the_newest(run: 
 
 
 @set_ups(main="fleet")
-def test_a_restart_that_may_count_is_told_how_to_go_back(run: Run) -> None:
+def test_a_restart_that_may_count_gets_the_command_for_a_rollback(run: Run) -> None:
     run.attempt("ckpt_2.pt ckpt_4.pt")
     said = run.attempt("ckpt_2.pt", "--no-require-resume")
     assert "warning: the command wrote ckpt_2.pt again without reading the restored ckpt_4.pt" in said

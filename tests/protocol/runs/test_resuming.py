@@ -7,6 +7,7 @@ from string import ascii_lowercase
 import pytest
 
 from protocol.runs.resuming import File, History, Judge, Offence, Role
+from tests.support.known_faults import known_fault
 
 ROLES = {".db": Role.DATABASE, ".dump": Role.UNKNOWN}
 
@@ -144,6 +145,33 @@ def test_a_single_save_stops_a_command_only_if_it_is_known_to_be_a_checkpoint():
         judge.write("last.pt")
         assert judge.has_replaced
         assert (judge.offence is not None) == has_checkpoint
+
+
+@pytest.mark.parametrize(
+    ("earlier", "command"),
+    [
+        (f"data_1.npy data_2.npy {LAST}", "last.pt !"),
+        (f"logger.db {LAST}", "<logger.db last.pt !"),
+        ("last.pt loss_91.pt last.pt loss_52.pt last.pt", "last.pt loss_93.pt last.pt !"),
+    ],
+)
+def test_a_restart_that_looks_like_further_work_is_stopped(earlier, command):
+    judge = judged(earlier, command)
+    with known_fault("A restart replaces newer saves"):
+        assert judge.offence is not None
+
+
+@pytest.mark.parametrize(
+    ("earlier", "command"),
+    [
+        ("fold1/best.pt fold1/best.pt", "fold1/best.pt"),
+        ("scratch.pt scratch.pt fold_1.npy scratch.pt", "scratch.pt !"),
+    ],
+)
+def test_a_fold_that_looks_like_a_restart_goes_on(earlier, command):
+    judge = judged(earlier, command)
+    with known_fault("A correct job is stopped"):
+        assert judge.offence is None
 
 
 def random_saves(generator):

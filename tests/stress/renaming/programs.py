@@ -261,7 +261,7 @@ def cache_and_last(job: Job) -> None:
 
 
 def rewritten_settings(job: Job) -> None:
-    """Writes its settings, its statistics and its log anew at each start, before it resumes."""
+    """Writes its settings, its statistics and its log again at each start, before it resumes."""
     job.write_json(job.out / job.words.config, attempt=job.attempt)
     job.save(job.out / job.words.cache, job.attempt)
     last = job.out / job.words.last

@@ -1,4 +1,4 @@
-"""What an index remembers of a run's earlier writes, and what the next attempt concludes from it."""
+"""An index remembers a run's earlier writes, and the next attempt judges its command by them."""
 
 import subprocess
 from contextlib import closing
