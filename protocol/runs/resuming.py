@@ -77,14 +77,14 @@ class History:
 
     def __init__(self, files: Iterable[File], has_checkpoint: bool = False) -> None:
         ordered = in_first_order(files)
-        saves = [file for file in ordered if file.role is Role.SAVE]
-        existing = [file for file in saves if file.last_ns is not None]
+        save_files = [file for file in ordered if file.role is Role.SAVE]
+        existing = [file for file in save_files if file.last_ns is not None]
         self.position = {file.path: number for number, file in enumerate(ordered)}
         self.newest = max(reversed(existing), key=_progress_ns).path
 
         members = Counter(pattern_of(file.path) for file in ordered)
         numbered = {file.path for file in ordered if members[pattern_of(file.path)] > 1}
-        repeated = [file for file in saves if file.is_rewritten or file.path in numbered]
+        repeated = [file for file in save_files if file.is_rewritten or file.path in numbered]
         self.has_progress = has_checkpoint or bool(repeated)
         start_up_end = self.position[repeated[0].path] if repeated else 0
         newest_kind = kind_of(self.newest)

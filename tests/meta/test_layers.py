@@ -363,6 +363,7 @@ STANDALONE = ("node/copying/mirror/endpoint/", "node/run/checkpoint/injected/")
 # Modules that tell subdirectories from files in a listing of their own, and why `storage.portable.walk` does not fit.
 OWN_LISTINGS = {
     "node/ingest/root/scan.py": "watches each directory of replicas before it lists that directory",
+    "node/capture/watch/reads.py": "watches each new directory before it lists that directory",
     "storage/portable/walk.py": "it is the walker",
     "storage/portable/scan.py": "counting files is faster without their paths",
     "node/capture/directories/source.py": "it checks a user's rights on each open directory",

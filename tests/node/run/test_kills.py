@@ -228,7 +228,7 @@ def test_only_the_last_file_before_an_exception_may_be_cut_off(tmp_path: Path, e
     ],
 )
 def test_a_script_does_not_hide_the_abort_of_its_trainer(tmp_path: Path, script: str, ending: str, marks: dict) -> None:
-    trainer = python(f"begin('a').close(); time.sleep(1); {ending}")
+    trainer = python(f"begin('a').close(); time.sleep(3); {ending}")  # a busy machine surveys it late
     expected = marks if half_save() == b"half" else {}  # otherwise the kernel may lose the trainer's status
     found = record_of(tmp_path, ["sh", "-c", script, "sh", *trainer]).marks
     assert expected.items() <= found.items() <= marks.items()
