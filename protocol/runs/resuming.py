@@ -85,9 +85,10 @@ class History:
         members = Counter(pattern_of(file.path) for file in ordered)
         numbered = {file.path for file in ordered if members[pattern_of(file.path)] > 1}
         repeated = [file for file in save_files if file.is_rewritten or file.path in numbered]
-        self.has_progress = has_checkpoint or bool(repeated)
         start_up_end = self.position[repeated[0].path] if repeated else 0
         newest_kind = kind_of(self.newest)
+        has_counterpart = sum(kind_of(file.path) == newest_kind for file in save_files) > 1  # in another directory
+        self.has_progress = has_checkpoint or has_counterpart or bool(repeated)
         progress = [
             file for number, file in enumerate(ordered) if number >= start_up_end or kind_of(file.path) == newest_kind
         ]
@@ -117,8 +118,10 @@ class Judge:
         self._history = history
         self._loaded: dict[str, str] = {}  # the restored saves that it has read, by pattern
         self._changed: set[str] = set()  # the restored saves that it has written or deleted
+        self._written: set[str] = set()  # a later write of one replaces only the command's own work
         self._first_unchanged = 0  # in `History.existing`
         self._has_skipped = False
+        self._has_added_work = False  # a mere suspicion must not discard that work
         self._has_repeated_step = False
         self.resumed_from: str | None = None
         self.suspicion: Offence | None = None
@@ -146,7 +149,8 @@ class Judge:
         position = history.position.get(path, len(history.position))
         if loaded is not None and history.position[loaded] <= position:  # it continues from an older save
             self._resume(loaded)
-        elif path in history.saves:
+        elif path in history.saves and path not in self._written:
+            self._written.add(path)
             self._write_again(path)
         elif path not in history.position:
             self._write_new(path)
@@ -158,7 +162,8 @@ class Judge:
             self._has_skipped = True
             self.suspicion = None
         elif history.has_progress:
-            self.suspicion = self.suspicion or Offence(path)
+            if not (self.suspicion or self._has_skipped or self._has_added_work):
+                self.suspicion = Offence(path)
             self._has_repeated_step |= path in history.steps
             has_repeated_both = self._has_repeated_step and history.newest in self._changed
             if left_alone is None or path in history.counterparts or has_repeated_both:
@@ -166,9 +171,11 @@ class Judge:
 
     def _write_new(self, path: str) -> None:
         """A new save shows further work, unless it takes the place of saves that the command has deleted."""
+        is_like_newest = kind_of(path) == kind_of(self._history.newest)
         if self.suspicion is None or not self.suspicion.is_deletion:
+            self._has_added_work |= is_like_newest or self.suspicion is not None
             self.suspicion = None
-        elif kind_of(path) == kind_of(self._history.newest):
+        elif is_like_newest:
             self.offence = self.suspicion
 
     def delete(self, path: str) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from node.cli.demo.local_fleet import FOREIGN, LocalFleet
 from tests.stress.renaming import programs
-from tests.stress.renaming.kinds import EXIT_CODES, KINDS, PAUSE_SECONDS, VOCABULARIES, Kind, Verdict
+from tests.stress.renaming.kinds import EXIT_CODES, KINDS, VOCABULARIES, Kind, Verdict
 from tests.support.clusters.agents import GENEROUS_SECONDS
 from tests.support.clusters.forkserver import SPORE
 
@@ -197,7 +197,7 @@ class Stage:
         self._nodes.reverse()
         environment = self._environment(attempt, QUIET_SECONDS)
         environment["SPORE_DIR"] = str(self._fleet.nodes[node].folder)
-        program = self._command(PAUSE_SECONDS if self._case.kind.pauses else 0)
+        program = self._command(self._case.kind.pause_seconds)
         command = [*SPORE, "run", "--name", self._run, "--dir", self._case.outputs, "--", *program]
         self._disk.mkdir()
         code = self._execute(command, self._disk, environment)
