@@ -126,6 +126,7 @@ class Judge:
         self.resumed_from: str | None = None
         self.suspicion: Offence | None = None
         self.offence: Offence | None = None
+        self.lower_save: str | None = None  # its last new save with a lower number than the newest, in that series
         self.has_replaced = False  # it has written or deleted a part of the run's progress
 
     @property
@@ -171,7 +172,10 @@ class Judge:
 
     def _write_new(self, path: str) -> None:
         """A new save shows further work, unless it takes the place of saves that the command has deleted."""
-        is_like_newest = kind_of(path) == kind_of(self._history.newest)
+        newest = self._history.newest
+        if pattern_of(path) == pattern_of(newest) and numbers_in(path) < numbers_in(newest):
+            self.lower_save = path
+        is_like_newest = kind_of(path) == kind_of(newest)
         if self.suspicion is None or not self.suspicion.is_deletion:
             self._has_added_work |= is_like_newest or self.suspicion is not None
             self.suspicion = None
@@ -189,9 +193,10 @@ class Judge:
         """Note that the command has extended a file. That replaces nothing, but the file is no finished work either."""
         self._changed.add(path)
 
-    def end(self, has_succeeded: bool) -> None:
-        """Decide on a suspicion, because the command has ended."""
-        if not has_succeeded:
+    def end(self, has_succeeded: bool, keeps_lower_save: bool = False) -> None:
+        """Decide on a suspicion, because the command has ended. A deletion for the `lower_save` was no clean-up."""
+        has_rotated = keeps_lower_save and self.suspicion is not None and self.suspicion.is_deletion
+        if has_rotated or not has_succeeded:
             self.offence = self.offence or self.suspicion
         self.suspicion = None
 

@@ -152,7 +152,8 @@ class Observation:
         """Judge a command that has ended."""
         self.poll(has_ended=True)
         with self._lock:
-            self._judge.end(has_succeeded)
+            lower_save = self._judge.lower_save
+            self._judge.end(has_succeeded, keeps_lower_save=lower_save is not None and os.path.lexists(lower_save))
 
     def abandon(self) -> None:
         """End the observation without a verdict, because a read may have been missed."""

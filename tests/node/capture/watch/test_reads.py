@@ -113,6 +113,22 @@ def test_reading_a_save_from_the_gap_is_not_reading_the_restored_one(tmp_path):
         assert observation.verdict().state == runs.UNREAD
 
 
+@pytest.mark.parametrize(
+    ("script", "is_stopped"),
+    [
+        ("echo 1 >a_1.pt; rm a_8.pt a_9.pt", True),
+        ("echo 1 >a_1.pt; rm a_*", False),
+        ("echo 1 >a_10.pt; rm a_?.pt", False),
+    ],
+)
+def test_a_command_that_succeeds_may_clean_up_but_not_rotate_to_a_lower_step(tmp_path, script, is_stopped):
+    restore(tmp_path, "a_8.pt", "a_9.pt")
+    with closing(observed(tmp_path)) as probe:
+        subprocess.run(["sh", "-c", script], cwd=tmp_path, check=True)
+        probe.observation.end(has_succeeded=True)
+        assert probe.observation.must_stop == is_stopped
+
+
 def test_events_after_an_overflow_are_ignored(tmp_path, monkeypatch):
     restore(tmp_path, "a.pt")
     with closing(observed(tmp_path)) as probe:
