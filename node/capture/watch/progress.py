@@ -71,7 +71,7 @@ class Progress:
         before = self.checkpoints
         probe = self._probe
         if self._registration.is_attempt:
-            probe.trail.record(self._listing, probe.observation and probe.observation.resumed_from)
+            probe.trail.record(self._listing, probe.observation.resumed_from if probe.observation else None)
             added = index.checkpoints.keys() - before.keys()
             self._changes.has_repeated |= any(is_within_any(path, added) for path in probe.trail.repeated)
         if index.checkpoints != {path: each.saved_ns for path, each in before.items()}:

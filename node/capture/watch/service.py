@@ -140,7 +140,7 @@ class Watches:
         In the other order, a restart of the agent could resume a watch that had already stopped.
         """
         watch.registration.active = False
-        watch.registration.expected = {}  # it may be large
+        watch.registration.expectation = {}  # it may be large
         try:
             await self.registry.save()
         except Exception:
@@ -269,7 +269,7 @@ class Watches:
         registration.attempt_ms = context.now_ms() if terms else 0
         registration.descent = {}
         registration.start = ""
-        registration.expected = {}
+        registration.expectation = {}
         if terms is not None or registration.generation < order.highest_generation(view, registration.name):
             registration.generation = order.next_generation(view, registration.name, terms.term if terms else 0)
         return registration

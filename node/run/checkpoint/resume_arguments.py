@@ -86,7 +86,7 @@ def with_arguments(command: Sequence[str], arguments: Sequence[str]) -> list[str
     """Return the command with the arguments for its trainer, of which there may be none. Raises CommandError."""
     if not has_placeholder(command):
         return _appended(command, arguments)
-    words = []
+    words: list[str] = []
     for word in _with_filled_script(command, arguments, skips_torchrun=False):
         words += arguments if word == RESUME else [word]
     return words
