@@ -166,7 +166,7 @@ def folder_of(path: str) -> str:
 def newest_of(saved_ns: Mapping[str, int], depths: Mapping[str, int] | None = None) -> str | None:
     """Return the checkpoint that a run continues from, given the save time of each whole one.
 
-    Between series whose names are equally suitable, the depth decides (`streams.resuming`), and then the time. The
+    Between series whose names are equally suitable, the depth decides (`runs.depths`), and then the time. The
     result may be any file of the newest save; `node.run.checkpoint.choice` chooses the one that a command gets.
     """
     depths = depths or {}

@@ -45,7 +45,7 @@ class Selector:
     def __init__(self, options: Options, say: Callable[[str], None]) -> None:
         self._options = options
         self._say = say
-        self._fingerprints: dict[Checkpoint, Hashable] = {}  # of the restored parts, and of the latest ones
+        self._fingerprints: dict[Checkpoint, Hashable] = {}  # for the restored parts and the latest ones
         self._restored: set[Checkpoint] = set()
         self._restored_folders: set[str] = set()
         self._had_rivals = False  # in the previous scan

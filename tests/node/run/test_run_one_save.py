@@ -201,7 +201,7 @@ def test_a_link_or_a_copy_is_no_rival(tmp_path: Path, copy, is_zip: bool) -> Non
     assert passed(tmp_path) == "actor_9.pt"
 
 
-def test_files_and_directories_of_one_size_are_told_apart(tmp_path: Path) -> None:
+def test_files_and_directories_of_one_size_are_distinguished(tmp_path: Path) -> None:
     for name in ("actor-ckpt-9", "critic-ckpt-9"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "model.pt").write_bytes(b"weights " * 300_000)

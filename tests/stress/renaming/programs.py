@@ -25,8 +25,8 @@ lazy import shutil
 lazy import sqlite3
 lazy import zipfile
 
-STEPS = 9  # of a single training, or items of a batch job
-PART_STEPS = 3  # of a fold, a trial, a stage, or a member of a sweep
+STEPS = 9  # a single training has this many steps, and a batch job this many items
+PART_STEPS = 3  # each fold, trial, stage or member of a sweep has this many steps
 PARTS = 3
 BEST_STEP = 4  # the model improves until this step
 UNSORTED_ITEMS = (731, 208, 954, 17, 402, 88, 615, 340, 59)
