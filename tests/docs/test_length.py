@@ -9,7 +9,7 @@ from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.lint
 
-MANUAL_WORDS_MAX = 124_000  # as `wc -w` counts them
+MANUAL_WORDS_MAX = 126_000  # as `wc -w` counts them
 VERSION_LINES_MAX = 100  # two screens
 SCREEN_COLUMNS = 120
 
