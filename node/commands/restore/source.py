@@ -3,7 +3,7 @@
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -80,6 +80,9 @@ class Source:
         with suppress(AgentResponseError):
             yield from self._request(part, {"damaged": True})
 
+    def advance(self, count_bytes: int) -> None:
+        """Report that more bytes of the snapshot have arrived. Any thread may call this."""
+
     def tolerate(self, error: AgentResponseError | InvalidSnapshotError) -> str:
         """Raise the error of a read, unless the restore goes on without that content. Returns its message."""
         if not self.salvages or error.code in (*LOCAL_CODES, Code.BUCKET_UNAVAILABLE):  # each read would time out
@@ -101,7 +104,9 @@ class Source:
                 self.is_guest = facts.get("guest", False)
             else:
                 self.hashes[part] = facts.get("blake3", "")
-            yield from client.blocks()
+            for block in client.blocks():
+                self.advance(len(block))
+                yield block
 
     def index(self) -> Index:
         """Download and validate the index. Also raises InvalidSnapshotError."""
@@ -156,11 +161,8 @@ class ShownSource(Source):
         finally:
             self._progress = None
 
-    def blocks(self, part: Part | None, start: int = 0, end: int = 0) -> Generator[Block]:
-        with closing(Source.blocks(self, part, start, end)) as blocks:
-            for block in blocks:
-                with self._lock:
-                    if self._progress is not None:
-                        self._done_bytes = min(self._total_bytes, self._done_bytes + len(block))
-                        self._progress.show(Position(self._done_bytes, self._total_bytes))
-                yield block
+    def advance(self, count_bytes: int) -> None:
+        with self._lock:
+            if self._progress is not None:
+                self._done_bytes = min(self._total_bytes, self._done_bytes + count_bytes)
+                self._progress.show(Position(self._done_bytes, self._total_bytes))
