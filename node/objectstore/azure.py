@@ -168,7 +168,7 @@ class Azure(Bucket):
             return client.get_blob_client(key).start_copy_from_url(client.get_blob_client(info.key).url)["copy_status"]
 
         headers = {"x-ms-source-if-match": f'"{info.etag}"'} | self._storing() | self._condition(replaces)
-        status = self._session.ask(Request("PUT", key, headers), start)
+        status = self._session.ask(Request("PUT", key, headers, is_unguarded=True), start)
         while status == "pending":
             self.control.stopped.wait(COPY_POLL_SECONDS)
             status = self._head(key).get("x-ms-copy-status")
@@ -204,6 +204,7 @@ class Azure(Bucket):
     ) -> str:
         md5 = summed([base64.b64decode(part.tag)[LABEL_BYTES + NUMBER_BYTES :] for part in parts])
         request = Request("PUT", key, self._new_object({**metadata, MD5: md5}) | self._condition(replaces))
+        request.work_bytes = sum(part.size for part in parts)
         self._call(request, "commit_block_list", [_BlockId(part.tag) for part in parts])
         return etag_of(request.reply.headers)
 

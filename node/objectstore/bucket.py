@@ -221,11 +221,14 @@ class Bucket(ABC):
         md5 = body.md5()
         metadata = {**(metadata or {}), MD5: md5.hex()}
         request = Request("PUT", key, self._new_object(metadata) | CONTENT_TYPE | body_headers(body, md5), body)
+        is_blind = replaces == ANYTHING and metadata.keys() == {MD5}  # a labeled version has a key of its own
+        request.is_unguarded = is_blind or (isinstance(replaces, Info) and not self.enforces_conditions)
         try:
             answer = self._write(request, replaces, self._ask)
         except (ObjectConflictError, ObjectMissingError) as error:
             there = self.stat(key)
-            if there is not None and there.metadata == metadata:  # this request succeeded, but its response was lost
+            # An earlier attempt may have succeeded without a response. Some stores keep no metadata.
+            if there is not None and (there.metadata or {MD5: there.md5}) == metadata:
                 return there
             if isinstance(error, ObjectMissingError) and isinstance(replaces, Info):
                 raise ObjectConflictError(f"{self.named(key)} was deleted by another writer") from None

@@ -108,9 +108,9 @@ class Gcs(S3):
         return {"x-goog-if-generation-match": generation}
 
     def copy(self, info: Info, key: str, replaces: Replaces) -> None:
-        self._call(
-            Request("PUT", key, self._storing() | self._condition(replaces)), "copy_object", **self._source(info)
-        )
+        condition = self._condition(replaces)
+        request = Request("PUT", key, self._storing() | condition, work_bytes=info.size, is_unguarded=not condition)
+        self._call(request, "copy_object", **self._source(info))
 
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]

@@ -16,6 +16,9 @@ FILE = "file"  # the scheme of a directory
 VOLUME = f"{OWN_FOLDER}/volume"  # in a directory: its random ID, which is the same at every mount point
 OPTIONS = ("addressing", "storage_class", "encryption", "kms_key", "requester_pays")
 SETTINGS = ("endpoint", "region", "profile", *OPTIONS)  # named alike in the hosts file and on the command line
+# AWS reserves these suffixes for directory buckets and their access points, and botocore goes by them at any endpoint:
+# https://docs.aws.amazon.com/AmazonS3/latest/userguide/directory-bucket-naming-rules.html
+DIRECTORY_BUCKETS = ("--x-s3", "--xa-s3")
 
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+]*)://([^/]*)/?(.*)", re.DOTALL)
 _BUCKET = re.compile(r"[A-Za-z0-9$][A-Za-z0-9._-]{0,254}")
@@ -111,6 +114,8 @@ def read_location(text: str, endpoint: str = "", region: str = "", profile: str 
         raise ValueError(f"credentials do not belong in an address of {scheme}://; they come from the environment")
     if not _BUCKET.fullmatch(bucket):
         raise ValueError(f"{text} has an invalid bucket name; use letters, digits, dots and dashes")
+    if scheme == "s3" and bucket.endswith(DIRECTORY_BUCKETS):
+        raise ValueError(f"{text} is a directory bucket (S3 Express One Zone); spore needs a general purpose bucket")
     if {".", ".."} & set(match[3].split("/")):
         raise ValueError(f"{text} contains . or .., which buckets do not resolve")
     if not _WORD.fullmatch(region):

@@ -178,7 +178,8 @@ class S3(Bucket):
 
     def copy(self, info: Info, key: str, replaces: Replaces) -> None:
         if info.size <= COPY_BYTES_MAX:  # without the condition, which many stores reject here
-            self._call(Request("PUT", key, self._storing()), "copy_object", **self._source(info))
+            request = Request("PUT", key, self._storing(), work_bytes=info.size, is_unguarded=True)
+            self._call(request, "copy_object", **self._source(info))
             return
         label = hashlib.sha256(f"/{self.location.bucket}/{quote(info.key)} {info.etag}".encode()).digest()[:LABEL_BYTES]
         plan = Plan(label, [(at, min(COPY_BYTES_MAX, info.size - at)) for at in range(0, info.size, COPY_BYTES_MAX)])
@@ -188,9 +189,8 @@ class S3(Bucket):
         for number, (first, size) in enumerate(plan.ranges, 1):
             if number not in parts or parts[number].size != size:
                 source = self._source(info) | {"CopySourceRange": f"bytes={first}-{first + size - 1}"}
-                answer = self._call(
-                    Request("PUT", key), "upload_part_copy", UploadId=upload, PartNumber=number, **source
-                )
+                request = Request("PUT", key, work_bytes=size)
+                answer = self._call(request, "upload_part_copy", UploadId=upload, PartNumber=number, **source)
                 parts[number] = Part(size, _etag_in(answer.get("CopyPartResult", {})))
         self.complete(key, upload, [parts[at + 1] for at in range(len(plan.ranges))], replaces, info.metadata)
 
@@ -248,8 +248,9 @@ class S3(Bucket):
         send = partial(
             self._call, operation="complete_multipart_upload", UploadId=upload, MultipartUpload={"Parts": rows}
         )
+        request = Request("POST", key, {"content-type": "application/xml"}, work_bytes=sum(part.size for part in parts))
         try:
-            return _etag_in(self._write(Request("POST", key, {"content-type": "application/xml"}), replaces, send))
+            return _etag_in(self._write(request, replaces, send))
         except BucketError as error:
             if error.store_code == "ConditionalRequestConflict":  # the upload must be restarted
                 self._abort(key, upload)

@@ -25,6 +25,7 @@ from typing import Any, Protocol
 from node.base.host.daemon_calls import start_call
 from node.base.render.text import printable
 from node.objectstore.locations import KEY_BYTES_MAX
+from node.objectstore.timeouts import ATTEMPTS_MIN
 from node.objectstore.values import (
     BucketCredentialsError,
     BucketDeniedError,
@@ -49,9 +50,14 @@ ISSUER_SECONDS = 20  # per request to a token server
 LOOKUP_SECONDS = 90.0  # for credentials: the SDKs wait forever for a program, and Azure's retries for up to 75 s
 RELOAD_SECONDS = 30.0  # a denial reloads credentials of this age, since the user may have replaced them
 
-TRANSIENT_STATUSES = {307, 408, 429, 500, 502, 503, 504}
+PERMANENT_STATUSES = {501, 505, 506, 507, 508, 510, 511}  # a missing feature, a wrong setup or a full store
+TRANSIENT_STATUSES = {307, 408, 429, *range(500, 600)} - PERMANENT_STATUSES  # gateways have their own, such as 524
 DAMAGE_CODES = {"BadDigest", "Md5Mismatch", "IncompleteBody"}
-TRANSIENT_CODES = {"SlowDown", "RequestTimeout", "InternalError", "ConditionalRequestConflict", "OperationAborted"}
+# A completion or a copy sends the status 200 before its work, so only the code shows that its failure is transient.
+TRANSIENT_CODES = re.compile(
+    "SlowDown.*|Internal(Server)?Error|ServiceUnavailable|(Server)?Busy|TooManyRequests|(Request|Gateway)Timeout"
+    "|OperationTimedOut|BadGateway|ConditionalRequestConflict|OperationAborted"
+)
 # Garage has no code for a bad key, only a message.
 BAD_KEY = re.compile(
     "ExpiredToken|TokenRefreshRequired|InvalidToken|InvalidAccessKeyId|SignatureDoesNotMatch|InvalidSecurity"
@@ -114,6 +120,9 @@ class Request:
     body: Body | None = None  # the transport sends it, so that no SDK buffers or hashes it
     receive: Callable[[Any], None] | None = None  # reads urllib3's response, if it is a success
     accepts_gzip: bool = False  # proxies modify that header, so it is not signed
+    work_bytes: int = 0  # the store joins or copies them before it answers
+    is_unguarded: bool = False  # it replaces or deletes an object without a condition that the store enforces
+    silences: int = 0  # the attempts that have timed out
     reply: Reply = Reply()
     redirected: bool = False  # the response comes from the target of a redirect
     proxy: str = ""  # the host that forwarded the last attempt over plain HTTP
@@ -169,7 +178,7 @@ class Session:
         is_reloaded = is_clock_corrected = False
         while True:
             control.check()
-            headers = request.headers
+            headers, silences = request.headers, request.silences
             request.reply = Reply()
             client = None
             try:
@@ -190,7 +199,10 @@ class Session:
                 if not failures or request.headers is not headers:  # progress of a download resets the backoff
                     failing_since, failures = time.monotonic(), 0
                 failures += 1
-                self._pause(request, error, failures, failing_since + control.patience_seconds - time.monotonic())
+                left_seconds = failing_since + control.patience_seconds - time.monotonic()
+                if silences < request.silences < ATTEMPTS_MIN:  # the store may only be slow
+                    left_seconds = PAUSE_SECONDS_MIN
+                self._pause(request, error, failures, left_seconds)
             except BucketError as error:
                 damages += 1
                 if error.store_code not in DAMAGE_CODES or damages == DAMAGES_MAX:
@@ -270,7 +282,7 @@ class Session:
         code = reply.headers.get("x-ms-error-code") or reply.element("Code")
         answer = f"{reply.status} {code}".strip() + f": {reply.element('Message')}".rstrip(": ")
         kind, text = BucketError, f"{name} cannot be {_verb(request)}: {answer}{_proxy_hint(request)}"
-        if reply.status in TRANSIENT_STATUSES or code in TRANSIENT_CODES:
+        if reply.status in TRANSIENT_STATUSES or TRANSIENT_CODES.fullmatch(code):
             kind, text = BucketUnavailableError, answer
         elif reply.status == 401 or BAD_KEY.match(answer.partition(" ")[2]):
             kind, text = BucketCredentialsError, f"the credentials for {bucket} are wrong or have expired: {answer}"

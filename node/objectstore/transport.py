@@ -10,6 +10,7 @@ import ssl
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cached_property, partial
 from io import BytesIO
 from typing import Any
@@ -21,16 +22,27 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from node.base.host.proxy import parse_proxy, proxy_url
 from node.base.host.send_queue import SendQueue
 from node.base.host.trust_store import client_context, fallback_authorities
-from node.objectstore.session import CURRENT, TRANSIENT_STATUSES, Body, Reply, Request, seconds_of, unretried
+from node.objectstore.session import (
+    CURRENT,
+    PIECE_BYTES,
+    TRANSIENT_STATUSES,
+    Body,
+    Reply,
+    Request,
+    seconds_of,
+    unretried,
+)
+from node.objectstore.timeouts import CONNECT, POLL_SECONDS, Attempt, Delays, is_timeout
 from node.objectstore.values import BucketError, BucketUnavailableError, BucketUnusableError, RequestControl
 
-STALL_SECONDS = 30.0  # without a byte in either direction
 KEPT_SECONDS = 30.0  # a NAT gateway may silently forget a connection that is idle for longer
 CONNECTIONS_MAX = 256  # idle ones per server
 ANSWER_BYTES_MAX = 32 << 20  # a listing of 5,000 escaped names of 1 KiB, with their properties
 REDIRECTS_MAX = 5  # per download; a store needs one to reach its CDN
 DEFAULT_PORTS = {"http": 80, "https": 443}
 SKEW_SECONDS = 120  # stores tolerate 15 minutes, so a smaller clock skew cannot explain a rejection
+
+_ATTEMPT: ContextVar[Attempt] = ContextVar("attempt")  # urllib3 passes nothing to a connection before it opens one
 
 
 class _Connection(HTTPConnection):
@@ -44,14 +56,34 @@ class _Connection(HTTPConnection):
 
     @property
     def is_connected(self) -> bool:
-        return time.monotonic() - self._used_at < KEPT_SECONDS and super().is_connected
+        attempt = _ATTEMPT.get()
+        is_suspect = attempt.silences or self._used_at < attempt.delays.silent_at
+        return not is_suspect and time.monotonic() - self._used_at < KEPT_SECONDS and super().is_connected
+
+    def connect(self) -> None:
+        attempt, began = _ATTEMPT.get(), time.monotonic()
+        self.timeout = attempt.link_seconds()
+        super().connect()
+        attempt.delays.observe(CONNECT, time.monotonic() - began)
 
     def request(self, method: str, url: str, body: Any = None, *arguments: Any, **options: Any) -> None:
         self._used_at = time.monotonic()
         if self.sock is None:
             self.connect()
+        self.timeout = POLL_SECONDS
         with suppress(ssl.SSLEOFError):  # the store may reject a request before its body ends
             super().request(method, url, body(self), *arguments, **options)
+
+    def send(self, data: Any) -> None:
+        _ATTEMPT.get().send(self.sock, data)
+
+    def getresponse(self) -> urllib3.HTTPResponse:  # type: ignore[override]
+        attempt = _ATTEMPT.get()
+        attempt.drain(self.sock)
+        self.timeout, began = attempt.answer_seconds(), time.monotonic()
+        response = super().getresponse()
+        attempt.observe_answer(time.monotonic() - began)
+        return response
 
 
 class _SecureConnection(_Connection, HTTPSConnection):
@@ -66,6 +98,7 @@ class Transport:
         self.env = env
         self.ca_bundle = env.get("AWS_CA_BUNDLE", "")  # the only authorities to trust; a profile may set it
         self._managers: dict[tuple[str, str], urllib3.PoolManager] = {}  # by scheme and proxy
+        self._delays = Delays()
 
     def close(self) -> None:
         for manager in list(self._managers.values()):
@@ -115,6 +148,7 @@ class Transport:
         if request.accepts_gzip:
             headers = {**headers, "accept-encoding": "gzip"}
         parts = urlsplit(url)
+        _ATTEMPT.set(self._attempt(request))
         try:
             port = parts.port or DEFAULT_PORTS[parts.scheme]
             proxy = proxy_url(self.env, parts.scheme, parts.hostname or "", port)
@@ -128,6 +162,9 @@ class Transport:
             with response:  # this closes the connection unless the response was read to its end
                 self._read(request, response)
         except (urllib3.exceptions.HTTPError, OSError) as error:
+            if is_timeout(error):
+                request.silences += 1
+                self._delays.silent_at = time.monotonic()
             cause = error.__cause__ or error.__context__ or error
             if isinstance(cause, ssl.SSLCertVerificationError):
                 raise BucketUnusableError(
@@ -136,6 +173,12 @@ class Transport:
             raise BucketUnavailableError(str(getattr(cause, "strerror", "") or cause)) from None
         except ValueError as error:  # an invalid proxy or port
             raise BucketUnusableError(str(error)) from None
+
+    def _attempt(self, request: Request) -> Attempt:
+        work_bytes = request.body.size if request.body else request.work_bytes
+        kind = f"{request.method} {'object' if request.key else 'bucket'}{' large' * (work_bytes > PIECE_BYTES)}"
+        is_unguarded = request.is_unguarded or request.method == "DELETE"
+        return Attempt(self._delays, kind, request.silences, work_bytes, is_unguarded)
 
     def _read(self, request: Request, response: urllib3.BaseHTTPResponse) -> None:
         headers = {name.lower(): value for name, value in response.headers.itermerged()}
@@ -167,7 +210,7 @@ class Transport:
 
     def _manager(self, scheme: str, proxy: str) -> urllib3.PoolManager:
         if (scheme, proxy) not in self._managers:
-            options: dict[str, Any] = {"maxsize": CONNECTIONS_MAX, "timeout": STALL_SECONDS}
+            options: dict[str, Any] = {"maxsize": CONNECTIONS_MAX}
             if scheme == "https":
                 options["ssl_context"] = self._tls_context
             manager = urllib3.PoolManager(**options)

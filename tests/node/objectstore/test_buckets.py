@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from node.objectstore import s3, transport, uploads
+from node.objectstore import s3, timeouts, uploads
 from node.objectstore.bucket import Bucket
 from node.objectstore.comparison import is_same
 from node.objectstore.copies import copy
@@ -333,7 +333,7 @@ def test_a_request_without_an_answer_can_be_aborted(store: Store, bucket: Bucket
     with pytest.raises(RequestAbortedError):
         bucket.stat("a")
     released.set()
-    assert time.monotonic() - began < transport.STALL_SECONDS
+    assert time.monotonic() - began < timeouts.LINK_SECONDS_MAX
 
 
 @pytest.mark.main(cases=["s3"])
