@@ -35,7 +35,6 @@ from protocol.values import Record, State
 from storage.archive.layout import read_listing
 
 RACES_MAX = 5  # consecutive races lost to other writers of a key; then the caller retries later
-STREAMS = 4  # per large version: enough for a fast link, and a crash loses only 32 MiB
 ALL_FEATURES = Features(conditions=True, metadata=True, copies=True, upload_listing=True)
 README = b"""Written by spore. Every object beside this folder is the newest version of its name; a folder is a tar.
 versions/ has the older ones, and may be emptied if this store has conditional writes.
@@ -186,7 +185,7 @@ class BucketCopy:
                 self.bucket.delete(temp_file.key)
 
     def _upload(self, key: str, record: Record, source: Source, replaces: Info | None = None) -> Info:
-        send = partial(upload, self.bucket, key, source, metadata=metadata_of(record), streams=STREAMS, may_widen=True)
+        send = partial(upload, self.bucket, key, source, metadata=metadata_of(record), may_widen=True)
         version = record.digest.hex()
         uploaded = send(version, replaces)
         if uploaded.archived:  # the upload took an archived object of this version for its own result

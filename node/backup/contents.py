@@ -63,19 +63,25 @@ class CheckedBytes:
         done, count = 0, max(0, min(len(view), self.size - offset))
         while done < count:
             index, skipped = divmod(offset + done, CHUNK_BYTES)
-            piece = self._chunk(index)[skipped : skipped + count - done]
-            view[done : done + len(piece)] = piece
-            done += len(piece)
+            length = chunk_length(self.size, index)
+            wanted = min(length - skipped, count - done)
+            target = view[done : done + wanted]
+            if wanted == length:
+                self._read_chunk(index, target)
+            else:
+                chunk = memoryview(bytearray(length))
+                self._read_chunk(index, chunk)
+                target[:] = chunk[skipped : skipped + wanted]
+            done += wanted
         return count
 
     def check(self) -> None:
         """Do nothing: each chunk was verified when it was read."""
 
-    def _chunk(self, index: int) -> memoryview:
-        chunk = read_range(self._blob, chunk_length(self.size, index), index * CHUNK_BYTES)
-        if chunk_digest(chunk) != self._leaves[index]:
+    def _read_chunk(self, index: int, chunk: memoryview) -> None:
+        count = self._blob.read_into(chunk, index * CHUNK_BYTES)
+        if chunk_digest(chunk[:count]) != self._leaves[index]:
             raise BlobChangedError("its local file has changed")
-        return chunk
 
 
 async def with_content[T](

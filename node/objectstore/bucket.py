@@ -51,6 +51,7 @@ class Plan:
     label: bytes  # a hash of everything that determines the object
     ranges: Sequence[tuple[int, int]]  # the offset and size of each part
     source: Source | None = None  # None for a server-side copy
+    is_named_by_content: bool = False  # every upload to the key has this content, so the parts' sizes identify it
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -278,7 +279,7 @@ class Bucket(ABC):
 
     @abstractmethod
     def begin_upload(self, key: str, plan: Plan, metadata: Mapping[str, str]) -> str:
-        """Return the ID of a new upload. Its last part must be sent after all others, because it replaces the label.
+        """Return the ID of a new upload. Its last part replaces the label, so it is sent last if the label is needed.
 
         Raises TooManyPartsError if the store does not allow as many parts.
         """

@@ -2,7 +2,8 @@
 
 A listing of unfinished uploads shows neither their metadata nor their content. To find one again, spore uploads a label
 (a hash that identifies the object) under the number of the last part, and recognizes it by its ETag. The real last part
-replaces the label when all others are uploaded. From then on, the MD5s of all parts identify the upload.
+replaces the label when all others are uploaded. From then on, the MD5s of all parts identify the upload. A key that
+is named by its content needs no such proof, so its last part goes with the others.
 
 If encryption makes ETags opaque, the sizes of four extra parts, which are never committed, encode the label. Release
 0.2 labels every upload that way. A store that rejects such parts (Ceph) gets none after its first rejection.
@@ -199,7 +200,7 @@ class S3(Bucket):
             if EXTRA_PARTS[0] in parts and not self.takes_extra_parts:
                 continue
             for plan in plans:
-                if _has_label(parts, plan) or _has_all_content(parts, plan):
+                if _has_label(parts, plan) or _has_sizes_of(parts, plan) or _has_all_content(parts, plan):
                     return upload, plan
         return None
 
@@ -312,6 +313,15 @@ def _has_label(parts: Mapping[int, Part], plan: Plan) -> bool:
         or _is_md5_of(parts.get(EXTRA_PARTS[0], absent), extras[0])
         or [parts.get(number, absent).size for number in EXTRA_PARTS] == [len(content) for content in extras]
     )
+
+
+def _has_sizes_of(parts: Mapping[int, Part], plan: Plan) -> bool:
+    """Whether an upload whose content follows from its key ends with the plan's last part.
+
+    The number and the size of that part fix all boundaries. Every upload has this number from the start, for its label.
+    """
+    last = max(parts.keys() - set(EXTRA_PARTS), default=0)
+    return plan.is_named_by_content and last == len(plan.ranges) and parts[last].size == plan.ranges[-1][1]
 
 
 def _has_all_content(parts: Mapping[int, Part], plan: Plan) -> bool:

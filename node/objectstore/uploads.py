@@ -7,10 +7,9 @@ If a store rejects the number of parts, the object is cut into 1,000 larger ones
 
 import hashlib
 import json
-import time
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 
 from node.objectstore.bucket import COMMON_PARTS_MAX, LABEL_BYTES, Bucket, Part, Plan, TooManyPartsError
 from node.objectstore.session import Body
@@ -26,15 +25,15 @@ from node.objectstore.values import (
     Source,
     UploadDiscardedError,
 )
+from protocol.links.concurrency import REQUESTS_MIN
 
 VERSION = "sporeversion"  # a metadata key that identifies the state of the source
-PART_BYTES = 8 << 20  # a crash loses one part per stream; the AWS CLI uses the same size
+PART_BYTES = 8 << 20  # a crash loses one part per running request; the AWS CLI uses the same size
 WIDE_PART_BYTES = 64 << 20  # each part is a billed request
 WIDE_PART_SECONDS_MAX = 10.0  # a third of the shortest preemption notice
 WHOLE_BYTES_MAX = 2 * PART_BYTES  # smaller objects use one request, because a multipart upload costs four more
 PARTS_MAX = 9_990  # of 10,000; the last part numbers may hold a label
 OBJECT_BYTES_MAX = 5 << 40
-STREAMS = 8
 
 
 def part_bytes(size: int, parts_max: int = PARTS_MAX) -> int:
@@ -57,33 +56,37 @@ def upload(
     version: str,
     replaces: Replaces = None,
     metadata: Mapping[str, str] | None = None,
-    streams: int = STREAMS,
     may_widen: bool = False,
+    is_named_by_content: bool = False,
 ) -> Info:
     """Upload an object, and return when it is complete and the store has verified every byte.
 
     `version` must change whenever the content does, because existing parts of the same version are reused. Raises
     ObjectConflictError if the object at `key` is neither the expected one (`replaces`) nor this version. With
-    `may_widen`, it uses wide parts if each stream gets one, and the last upload was fast enough.
+    `may_widen`, it uses wide parts if each running request gets one, and the link is fast enough.
+
+    With `is_named_by_content`, every upload to `key` has this content and metadata. It is then found without a label,
+    so its last part need not wait for the others.
     """
     if source.size <= WHOLE_BYTES_MAX or not bucket.HAS_MULTIPART:
-        return bucket.put(key, Body(source, 0, source.size), replaces, {**(metadata or {}), VERSION: version})
-    parted = MultipartUpload(bucket, key, source, version, metadata)
+        put = partial(bucket.put, key, Body(source, 0, source.size), replaces, {**(metadata or {}), VERSION: version})
+        return bucket.control.pool.uploads.call(put, source.size)
+    parted = MultipartUpload(bucket, key, source, version, metadata, is_named_by_content)
     if (there := parted.finished()) is not None:
         return there
-    if may_widen and source.size >= streams * WIDE_PART_BYTES:
+    if may_widen:
         parted.allow_wide_parts()
     try:
-        return _in_parts(parted, replaces, streams)
+        return _in_parts(parted, replaces)
     except UploadDiscardedError:
-        return _in_parts(parted, replaces, streams)
+        return _in_parts(parted, replaces)
 
 
-def _in_parts(parted: MultipartUpload, replaces: Replaces, streams: int) -> Info:
+def _in_parts(parted: MultipartUpload, replaces: Replaces) -> Info:
     try:
         if not parted.find():
             parted.begin()
-        parted.send_missing(streams)
+        parted.send_missing()
     except ObjectMissingError:
         if (there := parted.finished()) is None:
             raise
@@ -95,12 +98,20 @@ class MultipartUpload:
     """A multipart upload that nodes can share: one begins it, all send parts, and one completes it."""
 
     def __init__(
-        self, bucket: Bucket, key: str, source: Source, version: str, metadata: Mapping[str, str] | None = None
+        self,
+        bucket: Bucket,
+        key: str,
+        source: Source,
+        version: str,
+        metadata: Mapping[str, str] | None = None,
+        is_named_by_content: bool = False,
     ) -> None:
         if source.size > OBJECT_BYTES_MAX:
             raise BucketError(f"{bucket.named(key)} would exceed the object size limit of 5 TiB")
         self._bucket, self._key, self._source = bucket, key, source
+        self._lane = bucket.control.pool.uploads
         self._metadata = {**(metadata or {}), VERSION: version}
+        self._is_named_by_content = is_named_by_content
         self._plans = [self._plan_of(ranges(source.size))]
         if len(self.ranges) > COMMON_PARTS_MAX:
             self._plans.append(self._plan_of(ranges(source.size, COMMON_PARTS_MAX)))
@@ -109,13 +120,19 @@ class MultipartUpload:
 
     def _plan_of(self, parts: list[tuple[int, int]]) -> Plan:
         what = json.dumps([self._source.size, parts[0], self._metadata], sort_keys=True)
-        return Plan(hashlib.sha256(what.encode()).digest()[:LABEL_BYTES], parts, self._source)
+        return Plan(
+            hashlib.sha256(what.encode()).digest()[:LABEL_BYTES], parts, self._source, self._is_named_by_content
+        )
 
     def allow_wide_parts(self) -> None:
         """Continue an upload with wide parts if there is one. A new upload has them only on a fast link."""
-        is_fast = self._bucket.control.stream_bytes_per_second * WIDE_PART_SECONDS_MAX >= WIDE_PART_BYTES
-        wide = self._plan_of(ranges(self._source.size, part_bytes_min=WIDE_PART_BYTES))
-        self._plans.insert(0 if is_fast else 1, wide)
+        lane, size = self._lane, self._source.size
+        if size < REQUESTS_MIN * WIDE_PART_BYTES:
+            return
+        is_fast = lane.bytes_per_second / lane.limit * WIDE_PART_SECONDS_MAX >= WIDE_PART_BYTES
+        fills_lane = size >= lane.limit * WIDE_PART_BYTES
+        wide = self._plan_of(ranges(size, part_bytes_min=WIDE_PART_BYTES))
+        self._plans.insert(0 if is_fast and fills_lane else 1, wide)
 
     @property
     def ranges(self) -> Sequence[tuple[int, int]]:
@@ -159,14 +176,12 @@ class MultipartUpload:
         body = Body(self._source, *self.ranges[number - 1])
         self._parts[number] = self._bucket.put_part(self._key, self._id, number, body)
 
-    def send_missing(self, streams: int) -> None:
-        """Send all parts but the last, and note the speed of one stream."""
+    def send_missing(self) -> None:
+        """Send the missing parts, except a last one that would replace a label which is still needed."""
         numbers = self.missing_parts()
-        began = time.monotonic()
-        with ThreadPoolExecutor(streams, "bucket") as threads:
-            list(threads.map(self.send, numbers))  # an error cancels the remaining parts
-        if rounds := -(-len(numbers) // streams):
-            self._bucket.control.stream_bytes_per_second = rounds * self.ranges[0][1] / (time.monotonic() - began)
+        if self._is_named_by_content and self.final_bytes():
+            numbers.append(len(self.ranges))
+        self._lane.run(self.send, numbers)
 
     def complete(self, replaces: Replaces) -> Info:
         """Send the last part and complete the upload. No other part may be missing. Raises UploadDiscardedError."""
@@ -174,7 +189,7 @@ class MultipartUpload:
         etag = ""
         try:
             if self.final_bytes():
-                self.send(len(self.ranges))
+                self._lane.call(partial(self.send, len(self.ranges)), self.final_bytes())
             parts = [self._parts[number] for number in range(1, len(self.ranges) + 1)]
             self._source.check()
             self._bucket.require(self._key, replaces)  # GCS lacks the condition here, and other stores ignore it

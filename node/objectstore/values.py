@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 from weakref import WeakSet
 
+from node.objectstore.pool import RequestPool
 from protocol.errors import NO_REASON, Code, SporeError
 
 RETRY_SECONDS = 60.0  # retry period: outlasts a store's restart, yet reports a wrong endpoint soon
@@ -132,18 +133,21 @@ class InMemory:
 
 
 class RequestControl:
-    """Rate-limits, counts and aborts all requests to one bucket.
+    """Schedules, rate-limits, counts and aborts all requests to one bucket.
 
     `pace(n)` blocks before a send and returns how many of `n` bytes may be sent. `download_pace` limits reads.
+    For `streams`, see `RequestPool`.
     """
 
-    def __init__(self, pace: Callable[[int], int] = int, patience_seconds: float = RETRY_SECONDS) -> None:
+    def __init__(
+        self, pace: Callable[[int], int] = int, patience_seconds: float = RETRY_SECONDS, streams: int = 0
+    ) -> None:
+        self.pool = RequestPool(streams)
         self.pace = pace
         self.download_pace: Callable[[int], int] = int
         self.patience_seconds = patience_seconds
         self.sent_bytes = self.received_bytes = self.retries = 0  # object content, including retransmissions
         self.trouble = NO_REASON  # why the last request is being retried; cleared by a success
-        self.stream_bytes_per_second = 0.0  # per connection, in the last multipart upload
         self.stopped = threading.Event()
         self._lock = threading.Lock()
         self._sockets: WeakSet[socket.socket] = WeakSet()
@@ -153,6 +157,10 @@ class RequestControl:
             self.sent_bytes += sent_bytes
             self.received_bytes += received_bytes
             self.retries += retries
+        if sent_bytes:
+            self.pool.uploads.count(sent_bytes)
+        if received_bytes:
+            self.pool.downloads.count(received_bytes)
 
     def abort(self) -> None:
         """Make current and future requests raise RequestAbortedError. Any thread may call this."""

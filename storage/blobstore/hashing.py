@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable
 
 from protocol.chunks import CHUNK_BYTES, Hasher, chunk_digest
+from storage.thread_priority import yield_to_programs
 
 THREADS_MAX = 3  # the whole-file hash is sequential and is over a third of the work
 ALONE_CHUNKS = 8  # hashed before any thread starts; most files are smaller
@@ -26,16 +27,15 @@ def hashed_in_turns(read: Read, write: Write | None = None, hasher: Hasher | Non
     """
     turns = _Turns(read, write, hasher or Hasher())
     turns.take(ALONE_CHUNKS)
-    count = 1 if turns.ended else min(THREADS_MAX, _cores())
+    count = 0 if turns.ended else min(THREADS_MAX, _cores())
     others: list[threading.Thread] = []
     try:
-        for _ in range(1, count):
-            thread = threading.Thread(target=turns.take, name="hash", daemon=True)
+        for _ in range(count):
+            thread = threading.Thread(target=turns.take_in_background, name="hash", daemon=True)
             thread.start()
             others.append(thread)
-        turns.take()
         for thread in others:
-            thread.join()  # another thread may still have the last chunks
+            thread.join()
     finally:
         turns.end()
         for thread in others:
@@ -78,6 +78,11 @@ class _Turns:
         except BaseException as problem:  # re-raised in the caller's thread
             self.problem = self.problem or problem
             self.end()
+
+    def take_in_background(self) -> None:
+        """Hash chunks in a thread of its own. The caller's thread could not get its priority back."""
+        yield_to_programs()
+        self.take()
 
     def _take_one(self) -> tuple[int, bytes | bytearray | memoryview] | None:
         with self._taking:

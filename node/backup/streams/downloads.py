@@ -3,19 +3,21 @@
 import itertools
 import os
 from contextlib import closing
+from functools import partial
 
 from node.backup.contents import OpenFile, hash_chunks
 from node.backup.streams.archive import StreamReader
-from node.backup.streams.targets import BucketTarget, for_each
+from node.backup.streams.targets import BucketTarget
 from node.copying.mirror.endpoint.disk import sequential_writer
 from node.objectstore.values import Info
 from protocol.chunks import CHUNK_BYTES
+from protocol.links.concurrency import REQUESTS_MAX
 from protocol.values import OfferItem, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.partials import ChunkedPartial
 from storage.errors import NoSpaceError, WrongBytesError
 
-RANGE_BYTES = 32 << 20
+RANGE_BYTES_MIN, RANGE_BYTES_MAX = 8 << 20, 64 << 20  # each request costs a round trip, and delays other files
 _transfers = itertools.count(-1, -1)  # for space reservations; the core's transfer numbers are positive
 
 
@@ -31,11 +33,17 @@ def stage(blobstore: BlobStore, reader: StreamReader, target: BucketTarget, reco
     try:
         if refusal := blobstore.reserve(transfer, [OfferItem(record)]).refused[0]:
             raise NoSpaceError(refusal)
-        with closing(blobstore.partial(record)) as partial:
-            if isinstance(partial, ChunkedPartial) and not partial.complete:
-                _fill(blobstore, partial, target, reader.object_of(record))
+        with closing(blobstore.partial(record)) as staged:
+            if isinstance(staged, ChunkedPartial) and not staged.complete:
+                _fill(blobstore, staged, target, reader.object_of(record))
     finally:
         blobstore.unreserve(transfer)
+
+
+def range_bytes(size: int) -> int:
+    """Return how much one request downloads, in whole chunks. Even the largest pool should have two rounds."""
+    chunks = size // (2 * REQUESTS_MAX * CHUNK_BYTES)
+    return min(RANGE_BYTES_MAX, max(RANGE_BYTES_MIN, chunks * CHUNK_BYTES))
 
 
 def read_into(target: BucketTarget, info: Info, offset: int, view: memoryview) -> None:
@@ -47,24 +55,26 @@ def read_into(target: BucketTarget, info: Info, offset: int, view: memoryview) -
         rest[: len(piece)] = piece
         rest = rest[len(piece) :]
 
-    target.read(info, write, offset, offset + len(view))
+    read = partial(target.read, info, write, offset, offset + len(view))
+    target.bucket.control.pool.downloads.call(read, len(view))
 
 
-def _fill(blobstore: BlobStore, partial: ChunkedPartial, target: BucketTarget, info: Info) -> None:
+def _fill(blobstore: BlobStore, staged: ChunkedPartial, target: BucketTarget, info: Info) -> None:
     """Download into a temp file, because the chunk hashes are known only afterwards, and move that into staging."""
     temp_file = blobstore.temp_file(info.size)
+    step = range_bytes(info.size)
     try:
         with temp_file.open("x+b", buffering=0) as file:
             fd = file.fileno()
 
             def fetch(first: int) -> None:
-                target.read(info, sequential_writer(fd, first), first, first + RANGE_BYTES)
+                target.read(info, sequential_writer(fd, first), first, first + step)
 
-            for_each(fetch, range(0, info.size, RANGE_BYTES))
-            partial.set_leaves(hash_chunks(OpenFile(fd, info.size)))
+            target.bucket.control.pool.downloads.run(fetch, range(0, info.size, step))
+            staged.set_leaves(hash_chunks(OpenFile(fd, info.size)))
             offsets = range(0, info.size, CHUNK_BYTES)
-            if not partial.take_file(temp_file, fd, 0, range(len(offsets))):
+            if not staged.take_file(temp_file, fd, 0, range(len(offsets))):
                 for index, offset in enumerate(offsets):
-                    partial.write_chunk(index, os.pread(fd, CHUNK_BYTES, offset))
+                    staged.write_chunk(index, os.pread(fd, CHUNK_BYTES, offset))
     finally:
         temp_file.unlink(missing_ok=True)

@@ -31,15 +31,14 @@ if TYPE_CHECKING:
     from node.backup.ssh_copy import SshBackup
     from node.objectstore.bucket import Bucket
 
-STREAMS = 4  # parallel uploads per large part: enough for a fast link, and a crash loses only 32 MiB
-REQUESTS_AT_ONCE = 8  # for deletions and downloads; one connection to S3 carries about 90 MB/s
+REQUESTS_AT_ONCE = 8  # small ones, such as deletions
 INCOMING = ".spore/incoming/"  # on an SSH host: files that are not verified yet
 
 Write = Callable[[memoryview], object]
 
 
 def for_each[T](request: Callable[[T], None], items: Iterable[T]) -> None:
-    """Make several requests at once, and raise the first error."""
+    """Make several small requests at once, and raise the first error."""
     with ThreadPoolExecutor(REQUESTS_AT_ONCE, thread_name_prefix="outside") as threads:
         list(threads.map(request, items))
 
@@ -93,7 +92,9 @@ class BucketTarget:
 
         basename = key.rpartition("/")[2]
         version = version_after(archived, basename)
-        upload(self.bucket, self.prefix + key, source, version, ANYTHING, streams=STREAMS, may_widen=True)
+        is_named_by_content = PARTS in key and archived is None  # an archived object's successor has other metadata
+        key = self.prefix + key
+        upload(self.bucket, key, source, version, ANYTHING, may_widen=True, is_named_by_content=is_named_by_content)
 
     def delete(self, keys: Sequence[str]) -> None:
         for_each(lambda key: self.bucket.delete(self.prefix + key), keys)

@@ -25,7 +25,7 @@ lazy from node.commands.workflows.bucket_transfer import Options, run_transfer
 @click.option("--shared", is_flag=True, help="Treat the directory as shared by all nodes, if that is not detected.")
 @click.option("--background", is_flag=True, help="Exit immediately while the nodes continue.")
 @click.option("--limit", metavar="RATE", help="Rate limit per node, such as 50 (MB/s) or '400 Mbit/s'.")
-@click.option("--streams", metavar="N", type=click.IntRange(1, 32), default=8, help="Concurrent parts (default: 8).")
+@click.option("--streams", metavar="N", type=click.IntRange(1, 32), help="Concurrent parts (default: adaptive).")
 @click.option("--patience", metavar="S", type=SECONDS, default=60.0, help="Object store timeout (default: 60).")
 @click.option("--endpoint", metavar="URL", default="", help="The object store's endpoint (default: the provider's).")
 @click.option("--region", metavar="NAME", default="", help="The bucket's region.")

@@ -55,7 +55,7 @@ class Options:
     shared: bool
     background: bool
     limit: str | None
-    streams: int
+    streams: int | None
     patience: float
     endpoint: str
     region: str
@@ -116,7 +116,7 @@ def _job(options: Options) -> TransferJob | None:
         overwrite=options.overwrite or order.overwrite,
         shared=options.shared or order.shared,
         dry=options.dry,
-        streams=options.streams,
+        streams=options.streams or 0,
         patience_seconds=options.patience,
         limit=read_limit(options.limit) or 0,
     )

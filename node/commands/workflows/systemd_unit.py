@@ -48,7 +48,7 @@ IOSchedulingClass=best-effort
 IOSchedulingPriority=6
 OOMPolicy=continue
 MemoryMax=4G
-TasksMax=512
+TasksMax=2048
 LimitNOFILE=65536
 LimitCORE=0"""
 # Units stop in the reverse order, so these stay up during the final flush. `network.target` does not cover them.

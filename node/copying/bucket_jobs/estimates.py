@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from node.copying.bucket_jobs.jobs import State, TransferJob
-from node.copying.bucket_jobs.runner import FILES_PER_STREAM
+from node.copying.bucket_jobs.runner import files_at_once
 from node.copying.mirror.endpoint.access import is_within
 from node.copying.mirror.endpoint.channel import Head
 from protocol.placement.prices import cost
@@ -21,7 +21,7 @@ def estimate(order: TransferJob, states: Mapping[str, State], facts: Head) -> di
         size_bytes = state.copied_bytes
         files = sum(each.files for each in state.chunks)
         limit = min(filter(None, (known.get("rate"), order.limit)), default=None)
-        latency_seconds = files * REQUEST_SECONDS / (order.streams * FILES_PER_STREAM)
+        latency_seconds = files * REQUEST_SECONDS / files_at_once(order)
         seconds = max(size_bytes / (limit or ASSUMED_RATE), latency_seconds)
         row = {"node": node, "files": files, "bytes": size_bytes, "limit": limit, "seconds": round(seconds, 1)}
         rows.append({**row, "cost": cost(size_bytes, known.get("price"))})

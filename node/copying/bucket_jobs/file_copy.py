@@ -165,7 +165,7 @@ class Download:
         self._target.require_space(self.size)
         descriptor, temp_file = self._target.temp_file()
         try:
-            md5 = self._fetch(descriptor, 0, self.size)
+            md5 = self._bucket.control.pool.downloads.call(partial(self._fetch, descriptor, 0, self.size), self.size)
             if md5.hex() != self._info.md5:
                 self._verify(FileSource(descriptor, self._target.path))
             self.kept = self._target.publish(descriptor, self._target.folder, temp_file, self._info, self._overwrite)

@@ -52,7 +52,7 @@ class TransferJob:
     dry: bool = False
     overwrite: bool = False
     shared: bool = False  # the user asserts that all nodes see the same directory
-    streams: int = 8
+    streams: int = 0  # the number of parts that are copied at once; 0 adapts it to the link
     patience_seconds: float = 60.0
     limit: int = 0  # bytes per second per node, or 0; the agent's upload limit applies too
     rates: tuple[int, ...] = ()  # each node's bytes per second, which weight the partition; 0 is unlimited
@@ -82,7 +82,8 @@ class TransferJob:
         return all(getattr(self, name) == getattr(other, name) for name in what) and set(self.nodes) <= set(other.nodes)
 
     def plain(self) -> dict[str, Any]:
-        return asdict(self)
+        """Return the job as JSON. An absent `streams` leaves the number to each node."""
+        return {name: value for name, value in asdict(self).items() if value or name != "streams"}
 
     @classmethod
     def read(cls, content: Any) -> Self:
@@ -95,7 +96,7 @@ class TransferJob:
             raise ValueError(error) from None
         if not (_is_like(order, blank) and _are(str, order.nodes + order.only) and _are(int, order.rates)):
             raise ValueError("a field has the wrong type")
-        if not 1 <= order.streams <= STREAMS_MAX:
+        if not 0 <= order.streams <= STREAMS_MAX:
             raise ValueError(f"the number of streams must be between 1 and {STREAMS_MAX}")
         return order
 

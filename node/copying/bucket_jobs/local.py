@@ -31,7 +31,7 @@ def prepared(
             paces.append(Throttle(order.limit).allow)
         if rpc is not None:
             paces.append(stack.enter_context(closing(AgentRateLimiter(rpc.directory, str(location)))))
-        control = RequestControl(partial(_through_all, paces), order.patience_seconds)
+        control = RequestControl(partial(_through_all, paces), order.patience_seconds, order.streams)
         if order.limit:  # the agent's limits are only for uploads
             control.download_pace = paces[0]
         bucket = stack.enter_context(open_bucket(location, control, anonymous=anonymous))

@@ -6,17 +6,24 @@ node a download. At the end that owner copies any missing parts, so the file com
 
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
 from node.base.host.daemon_calls import start_thread
 from node.base.host.unix_time import unix_ms
 from node.copying.bucket_jobs.directions import Direction
 from node.copying.bucket_jobs.file_copy import FileCopy
-from node.copying.bucket_jobs.jobs import FAILURES_MAX, Chunk, Failure, State, TransferError, failure_summary
+from node.copying.bucket_jobs.jobs import (
+    FAILURES_MAX,
+    Chunk,
+    Failure,
+    State,
+    TransferError,
+    TransferJob,
+    failure_summary,
+)
 from node.copying.bucket_jobs.partition import Entry, Partition
 from node.copying.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
-from node.objectstore.uploads import PART_BYTES, WHOLE_BYTES_MAX, ranges
+from node.objectstore.uploads import WHOLE_BYTES_MAX, ranges
 from node.objectstore.values import (
     BucketDeniedError,
     BucketError,
@@ -29,13 +36,17 @@ from node.objectstore.values import (
 
 NodeCheck = Callable[[str], bool]
 Assignment = tuple[Entry, list[str]]  # a file, and the node that copies each of its parts
-FILES_PER_STREAM = 4  # small files are bound by latency, not bandwidth
+FILES_AT_ONCE, FILES_PER_STREAM = 32, 4  # small files are bound by latency, not bandwidth
 SILENCES_MAX, DENIALS_MAX = 3, 200  # consecutive errors after which the whole pass is aborted
 KEPT_MAX = 10  # kept files that are reported by name
 COUNT_SECONDS = 2.0  # a longer pass gets a total, at the cost of a second listing
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.05, 2.0  # polling for another node to begin an object
 WATCH_SECONDS = 0.2
 TRANSFER_ERRORS = (BucketError, TransferError, EndpointError, ChannelBrokenError, OSError)
+
+
+def files_at_once(order: TransferJob) -> int:
+    return order.streams * FILES_PER_STREAM or FILES_AT_ONCE
 
 
 class TransferPass:
@@ -46,15 +57,16 @@ class TransferPass:
     ) -> None:
         self._direction, self._partition = direction, partition
         self._node, self._state, self._may_begin = node, state, may_begin
-        self._control, self._streams = direction.bucket.control, direction.order.streams
+        self._control = direction.bucket.control
+        self._lane = self._control.pool.downloads if direction.order.down else self._control.pool.uploads
         self.interrupted = threading.Event()  # finishes the requests in flight and starts no more
         self._lock = threading.Condition()
+        self._large_files = 0  # those that are being copied in parts
         self._in_flight_bytes = self._silences = self._denials = self._successes = 0
         self._fatal: BaseException | None = None
         self._open: dict[str, Entry] = {}  # shared files that this node began: at most one per 64 MiB
         self._failures: list[Failure] = []
         self._retries, self._earlier_bytes = self._control.retries, self._wire_bytes()
-        self._parts = ThreadPoolExecutor(self._streams, "part")
         state.done_bytes = state.failed = 0
         state.chunks = [*(() if direction.order.dry else state.chunks), Chunk(unix_ms(), unix_ms())]
 
@@ -80,7 +92,6 @@ class TransferPass:
 
     def end(self) -> None:
         self.interrupted.set()
-        self._parts.shutdown(wait=False, cancel_futures=True)
 
     def _jobs(self) -> Iterator[Assignment]:
         state, files, size_bytes, holders = self._state, 0, 0, None
@@ -111,7 +122,7 @@ class TransferPass:
 
     def _perform(self, jobs: Iterator[Assignment], closes: bool = False) -> None:
         """Run the copies in threads, in listing order, so that nodes cannot deadlock waiting on shared files."""
-        taking, large = threading.Lock(), threading.Semaphore(self._streams)
+        taking = threading.Lock()
 
         def work() -> None:
             try:
@@ -121,16 +132,16 @@ class TransferPass:
                             return
                         entry, owners = job
                         if is_large := entry.size > WHOLE_BYTES_MAX:
-                            large.acquire()
+                            self._begin_large_file()
                     try:
                         self._move(entry, owners, closes)
                     finally:
                         if is_large:
-                            large.release()
+                            self._end_large_file()
             except BaseException as error:
                 self._abort(error)
 
-        threads = [start_thread("file", work) for _ in range(self._streams * FILES_PER_STREAM)]
+        threads = [start_thread("file", work) for _ in range(files_at_once(self._direction.order))]
         for thread in threads:
             while thread.is_alive():
                 thread.join(WATCH_SECONDS)
@@ -138,6 +149,18 @@ class TransferPass:
         self._watch()
         if self._fatal is not None:
             raise self._fatal
+
+    def _begin_large_file(self) -> None:
+        """Wait until each large file can have a request. More at once would only delay the end of each."""
+        with self._lock:
+            while self._large_files >= self._lane.limit:
+                self._lock.wait(WATCH_SECONDS)  # the limit may grow meanwhile
+            self._large_files += 1
+
+    def _end_large_file(self) -> None:
+        with self._lock:
+            self._large_files -= 1
+            self._lock.notify()
 
     def _move(self, entry: Entry, owners: list[str], closes: bool) -> None:
         first = owners[0] == self._node
@@ -192,7 +215,7 @@ class TransferPass:
         sizes = move.ranges
 
         def send(number: int) -> None:
-            with self._in_flight(min(PART_BYTES, size := sizes[number - 1][1])):
+            with self._in_flight(size := sizes[number - 1][1]):
                 if not self.interrupted.is_set():
                     move.send(number)
                     self._note(size_bytes=size, done_bytes=left.pop(number, 0))
@@ -200,14 +223,14 @@ class TransferPass:
         try:
             ours = [number for number in move.missing_parts() if owners[(number - 1) % len(owners)] == self._node]
             self._note(done_bytes=sum(left.pop(number) for number in left.keys() - {*ours, len(sizes)}))
-            self._send_all(send, ours)
+            self._lane.run(send, ours)
             if move.one_completes and owners[0] != self._node:
                 return False
             if move.missing_parts():
                 move.refresh_parts()
             if move.missing_parts():
                 return False
-            with self._in_flight(min(PART_BYTES, final_bytes := move.final_bytes())):
+            with self._in_flight(final_bytes := move.final_bytes()):
                 move.finish()
             self._note(size_bytes=final_bytes)
         except ObjectMissingError:  # another node has completed or aborted it
@@ -231,29 +254,16 @@ class TransferPass:
                 return False
             pause_seconds = min(POLL_SECONDS_MAX, pause_seconds * 1.5)
 
-    def _send_all(self, send: Callable[[int], None], numbers: list[int]) -> None:
-        """Send parts concurrently. Wait for all even after an error, because the caller closes their file."""
-        futures = [self._parts.submit(send, number) for number in numbers]
-        try:
-            for future in futures:
-                future.result()
-        finally:
-            for future in [future for future in futures if not future.cancel()]:
-                future.exception()
-
     @contextmanager
     def _in_flight(self, size: int) -> Iterator[None]:
-        """Limit the bytes in flight to one part per stream, which bounds what a crash sends twice."""
+        """Count the size of an unfinished request, which bounds the progress that it can show."""
         with self._lock:
-            while self._in_flight_bytes and self._in_flight_bytes + size > self._streams * PART_BYTES:
-                self._lock.wait()
             self._in_flight_bytes += size
         try:
             yield
         finally:
             with self._lock:
                 self._in_flight_bytes -= size
-                self._lock.notify_all()
 
     def _watch(self) -> None:
         """Update the progress during requests, because a part can take minutes on a slow link."""

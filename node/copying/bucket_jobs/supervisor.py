@@ -27,7 +27,7 @@ POLL_SECONDS = 0.25  # between checks that the worker is alive and its permissio
 SETTLE_SECONDS = 5.0  # after startup, to learn which nodes are alive and which jobs have ended
 ORDER_SECONDS_MAX = 30 * 86_400  # a returning node does not resume older jobs
 CRASHES_MAX = 3  # consecutive worker crashes without progress
-WORKERS_MAX = 8  # each has 43 threads by default; the systemd unit allows 512
+WORKERS_MAX = 8  # each has up to 160 threads; the systemd unit allows 2,048
 
 
 class JobSupervisor:

@@ -119,6 +119,6 @@ def test_only_a_fast_link_gets_wide_parts_and_a_slow_one_continues_them(
     store.gate.fail(1, error(400, "Broken"), lambda asked: is_part(asked) and asked.query["partNumber"] == "4")
     with pytest.raises(BucketError):
         target.write("third", source)
-    bucket.control.stream_bytes_per_second = 100_000
+    bucket.control.pool.uploads.bytes_per_second = 100_000
     assert sent_mib("third") == [6]
     assert sent_mib("fourth") == [4, 5, 5, 5, 5]
