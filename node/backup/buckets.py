@@ -6,15 +6,16 @@ The object store client is imported only if the hosts file names a bucket.
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
 from node.backup.backlog import QUEUED, Item
 from node.backup.outputs import prepare
 from node.backup.verified_cache import VerifiedCache
+from node.base.ipc.errors import ApiError
 from protocol.effects import Entry, Report
-from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
+from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of, reason_of
 from protocol.events import BackupVerified
 from protocol.fleet import ExternalStorage
 from protocol.maintenance.recommendations import ROWS_MAX, Advice, upload
@@ -162,11 +163,21 @@ class Buckets:
         return why
 
     async def range_reader(self, record: Record) -> Callable[[int, memoryview], Awaitable[None]] | None:
-        """Return `BucketStreams.range_reader` of the first bucket that has a part. Only `fetch` reports errors."""
+        """Return `BucketStreams.range_reader` of the first bucket that has a part.
+
+        Raises ApiError if such a bucket is unavailable, because `fetch` would download the whole part again once it is
+        back. Only `fetch` reports other errors.
+        """
+        outage = NO_REASON
         for uploads in self.taking(record):
-            with suppress(SporeError, OSError):
+            try:
                 if (read := await uploads.streams.range_reader(record)) is not None:
                     return read
+            except (SporeError, OSError) as error:
+                if code_of(error) is Code.BUCKET_UNAVAILABLE and uploads.has(record):
+                    outage = reason_of(error)
+        if outage:
+            raise ApiError(outage)
         return None
 
     async def store_plain_files(self, streams: Collection[str], until: float) -> list[tuple[str, str, Reason]]:

@@ -86,6 +86,7 @@ class Uploads:
         self.survey = BucketSurvey(context, storage, self.sending)
         self.files = 0  # uploaded since startup
         self.size_bytes = 0  # of those files
+        self._settled_bytes = 0  # of the sent ones; no pending version needs them
         self.cache_invalidations = 0  # how often the verified cache proved wrong
         self._sent_at = -PUBLISH_SECONDS
         self._in_flight: dict[str, Item] = {}  # by path; one version per path at a time
@@ -183,7 +184,24 @@ class Uploads:
 
     def note_verified(self, *keys: RecordKey) -> None:
         self.cache.add(self.key, *keys)
+        self._settle_sent_bytes({*keys})
         self.context.post(BackupVerified(self.key, keys))
+
+    @property
+    def unverified_bytes(self) -> int:
+        """An estimate of the bytes that were sent for the versions which are not verified yet, for progress lines."""
+        return self.sending.control.sent_bytes - self._settled_bytes
+
+    def _settle_sent_bytes(self, verified: set[RecordKey]) -> None:
+        backlog = self.context.core.backlog
+        if not (verified and backlog.is_alone):
+            return
+        unverified = (pending.record for pending in backlog.open.values() if not backlog.is_backed_up(pending.record))
+        if all(record.key in verified for record in unverified):  # the rest was overhead, or was sent twice
+            self._settled_bytes += self.unverified_bytes
+            return
+        verified_bytes = sum(backlog.open[key].record.size for key in verified if key in backlog.open)
+        self._settled_bytes += min(self.unverified_bytes, verified_bytes)
 
     def note_lost(self, key: RecordKey) -> None:
         self.cache.forget(self.key, key)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from node.base.ipc import runs
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
+from node.commands.restore.progress import RestoreProgress
 from node.commands.workflows.errors import usage_errors
 from node.objectstore.locations import directory_in
 from node.objectstore.volumes import Durability
@@ -30,6 +31,7 @@ from node.run.hosts.rendezvous import StopRequestedError
 from node.run.messages import say
 from node.run.options import Options
 from node.run.preparation import Preparation
+from node.run.progress import UploadProgress, showing
 from node.run.resources import Resources
 from node.run.restoring.finished import why_not_skipped
 from node.run.restoring.resume import KnownRun, Resumption
@@ -113,6 +115,7 @@ class _Attempt:
         self._options = options
         self._held = held
         self._durability = Durability.REMOTE
+        self._progress = RestoreProgress(options.wait_seconds, say)
         self._seconds_left: Callable[[], float] = lambda: math.inf  # until a preemption
 
     def run(self) -> int:
@@ -166,7 +169,8 @@ class _Attempt:
 
         preparation = Preparation(options, held, resumption, known, starts_again)
         try:
-            start = preparation.run()
+            with showing(f"restoring {options.name}", self._progress.position):
+                start = preparation.run()
         except StopRequestedError:
             start = None
         held.ownership.require_not_taken_over(options.folder)
@@ -256,6 +260,7 @@ class _Attempt:
             options.resume.globs,
             options.line.training,
             options.own_paths,
+            self._progress,
         )
 
     def _use_stored_main_directory(self) -> None:
@@ -385,7 +390,8 @@ class _Attempt:
             with held.supervisor.interruptible():
                 if lease.notice is None:  # after a notice, the agent stops on purpose
                     held.agent.ensure_running()
-                return results.store(flush, watches)
+                with showing(f"storing {self._options.name}", UploadProgress(held.agent.directory)):
+                    return results.store(flush, watches)
         except KeyboardInterrupt:
             return Reason(Code.CANCELLED, "the flush was interrupted")
         except (CommandError, TimeoutError) as error:

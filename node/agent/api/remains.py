@@ -1,13 +1,13 @@
 """Reads the unverified bytes of a damaged part. A restore takes the files from them that match their own hashes."""
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 
 from node.agent.agent import Agent
 from node.agent.api.downloads import Blocks
+from node.base.ipc.errors import ApiError
 from node.peers.content.holder_reads import ChunkLists
-from protocol.errors import SporeError
+from protocol.errors import Code, SporeError, reason_of
 from protocol.values import Record
 
 
@@ -25,7 +25,10 @@ async def remains_of(agent: Agent, record: Record) -> Blocks:
         if offset:
             return
     for uploads in agent.external.buckets.taking(record):
-        with suppress(SporeError):
+        try:
             async for block in uploads.streams.remains(record):
                 yield block
             return
+        except SporeError as error:
+            if error.code is Code.BUCKET_UNAVAILABLE and uploads.has(record):  # that says nothing about the part
+                raise ApiError(reason_of(error)) from error

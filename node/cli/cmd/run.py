@@ -141,7 +141,10 @@ def _globs(_context: click.Context, _option: click.Parameter, globs: tuple[str, 
     help="Send this signal on a preemption notice, or NONE (default: TERM).",
 )
 @click.option(
-    "--wait", metavar="S", type=SECONDS, help="Wait S for unreachable nodes (default: 120) and other hosts (900)."
+    "--wait",
+    metavar="S",
+    type=SECONDS,
+    help="Wait S for unreachable nodes or buckets (default: 120) and other hosts (900).",
 )
 @click.option(
     "--safe-wait",

@@ -1,10 +1,10 @@
 """Reads a multi-host save like a snapshot of its run, so that `Staging` can assemble its files."""
 
+import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from node.commands.restore.source import PARTS_AT_ONCE, READ_ERRORS, UNLISTED, Source
+from node.commands.restore.source import READ_ERRORS, UNLISTED, Source, in_threads
 from storage.snapshots.entries import Entry, InvalidSnapshotError, path_problem
 from storage.snapshots.listing import Listing
 
@@ -17,13 +17,16 @@ def listing_of_shares(
         raise InvalidSnapshotError(f"the path of {source.name} {problem}")
     merged = Listing()
     merged.index.checkpoints[path] = 0
-    with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
-        downloads = [threads.submit(replace(source, snapshot=share).listing) for share in shares]
-    for host, download in reversed(list(enumerate(downloads))):
+
+    def read(host: int) -> Listing | None:
         try:
-            listing = download.result()
+            return replace(source, snapshot=shares[host]).listing()
         except READ_ERRORS as error:
             source.missing[UNLISTED] = f"the index of host {host} in {path} is lost: {source.tolerate(error)}"
+            return None
+
+    for listing in reversed(in_threads(read, range(len(shares)), threading.Event())):
+        if listing is None:
             continue
         numbers = {number: merged.new_number() for number in listing.index.parts}
         merged.index.parts |= {numbers[number]: part for number, part in listing.index.parts.items()}

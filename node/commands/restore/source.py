@@ -1,14 +1,17 @@
 """Reads the index and the parts of one snapshot from the local agent, which fetches and verifies them."""
 
 import threading
+import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import AgentResponseError
+from node.commands.restore.progress import RestoreProgress
 from node.commands.restore.withheld import drop_withheld
 from node.commands.workflows.progress import Position, ProgressLine
 from protocol.chunks import digest_of
@@ -26,14 +29,17 @@ LOCAL_CODES = (
     *(Code.INTERNAL_ERROR, Code.AGENT_BUSY, Code.AGENT_STOPPING, Code.UNSUPPORTED_REQUEST),
 )
 READ_ERRORS = (AgentResponseError, InvalidSnapshotError)
+_FAILED: ContextVar[tuple[threading.Event, ...]] = ContextVar("failed", default=())  # of the enclosing `in_threads`
 
 
 def in_threads[Item, Result](
     work: Callable[[Item], Result], items: Iterable[Item], failed: threading.Event
 ) -> list[Result]:
     """Work on several parts at once. The first failure, or Ctrl-C, sets `failed`, at which `work` must return early."""
+    events = (*_FAILED.get(), failed)
 
     def attempt(item: Item) -> Result:
+        _FAILED.set(events)
         try:
             return work(item)
         except BaseException:
@@ -46,6 +52,11 @@ def in_threads[Item, Result](
             return list(threads.map(attempt, items))
         finally:
             failed.set()
+
+
+def _is_abandoned() -> bool:
+    """Whether the work of this thread is no longer needed, because of another thread's failure or Ctrl-C."""
+    return any(failed.is_set() for failed in _FAILED.get())
 
 
 @dataclass(slots=True)
@@ -66,22 +77,35 @@ class Source:
     hashes: dict[Part, str] = field(default_factory=dict)  # the BLAKE3 of each part that the agent verifies as it sends
     salvages: bool = False  # content that cannot be read is noted in `missing`, instead of ending the restore
     missing: dict[str, str] = field(default_factory=dict)  # why each path could not be read
+    progress: RestoreProgress = field(default_factory=RestoreProgress)  # by default, a read does not wait for a bucket
 
     def blocks(self, part: Part | None, start: int = 0, end: int = 0) -> Generator[Block]:
         """Yield the content of a part, or of the index. A block is valid only until the next one is requested.
 
         With `end`, which needs `has_ranges`, yield only that range. The caller must verify it, except as in `hashes`.
-        Raises one of `READ_ERRORS` if the content is missing or damaged.
+        Raises one of `READ_ERRORS` if the content is missing or damaged, or if its bucket stays unavailable.
         """
-        return self._request(part, {"start": start, "end": end} if end else {})
+        return self._read(part, start, end, {})
 
     def remains(self, part: Part) -> Generator[Block]:
         """Yield the unverified bytes that are left of a part for which `blocks` has failed. There may be none."""
-        with suppress(AgentResponseError):
-            yield from self._request(part, {"damaged": True})
+        try:
+            yield from self._read(part, 0, 0, {"damaged": True})
+        except AgentResponseError as error:
+            if error.code is Code.BUCKET_UNAVAILABLE:  # the bytes may be intact
+                raise
+
+    def expect(self, total_bytes: int) -> None:
+        """Report how many bytes the following reads will need."""
+        self.progress.expect(f"{self.name} {self.snapshot}", total_bytes)
+
+    def await_bucket(self, error: AgentResponseError, since: float) -> None:
+        """Pause before a failed read is repeated, or raise its error; see `RestoreProgress.await_bucket`."""
+        self.progress.await_bucket(error, since, _is_abandoned)
 
     def advance(self, count_bytes: int) -> None:
         """Report that more bytes of the snapshot have arrived. Any thread may call this."""
+        self.progress.advance(count_bytes)
 
     def tolerate(self, error: AgentResponseError | InvalidSnapshotError) -> str:
         """Raise the error of a read, unless the restore goes on without that content. Returns its message."""
@@ -89,7 +113,34 @@ class Source:
             raise error
         return str(error)
 
-    def _request(self, part: Part | None, request: dict[str, object]) -> Generator[Block]:
+    def _read(self, part: Part | None, start: int, end: int, options: dict[str, object]) -> Generator[Block]:
+        """Yield each byte once, and repeat the request after an outage of the bucket.
+
+        An unverified range continues where it has stopped. Other content is requested whole again, because the agent
+        verifies whole parts from any source, and the caller may rely on that.
+        """
+        at = start
+        since = time.monotonic()
+        while True:
+            is_continued = at > start
+            is_ranged = bool(end) and not (is_continued and part and self.hashes[part])
+            request = options | {"start": at, "end": end} if is_ranged else dict(options)
+            offset = at if is_ranged else 0  # of the next byte from the agent
+            try:
+                with closing(self._request(part, request, is_continued)) as blocks:
+                    for block in blocks:
+                        fresh = memoryview(block)[max(0, at - offset) : max(0, end - offset) if end else None]
+                        offset += len(block)
+                        at += len(fresh)
+                        if fresh:
+                            self.advance(len(fresh))
+                            yield fresh
+                            since = time.monotonic()
+                return
+            except AgentResponseError as error:
+                self.await_bucket(error, since)
+
+    def _request(self, part: Part | None, request: dict[str, object], is_continued: bool) -> Generator[Block]:
         request |= {"name": self.name, "snapshot": self.snapshot}
         request["digest"] = part.digest.hex() if part else ""
         if self.is_artifact:
@@ -102,11 +153,9 @@ class Source:
             if part is None:
                 self.has_ranges = facts.get("ranges", False)
                 self.is_guest = facts.get("guest", False)
-            else:
+            elif not is_continued:  # the hash must hold for the earlier bytes too
                 self.hashes[part] = facts.get("blake3", "")
-            for block in client.blocks():
-                self.advance(len(block))
-                yield block
+            yield from client.blocks()
 
     def index(self) -> Index:
         """Download and validate the index. Also raises InvalidSnapshotError."""
@@ -116,8 +165,7 @@ class Source:
         """Download and validate the listing, or at least the rows of `only`. Also raises InvalidSnapshotError."""
         index = self.index()
         pages = [index.parts[number] for layer in index.layers for number in layer]
-        with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
-            contents = dict(zip(pages, threads.map(self._page, pages), strict=True))
+        contents = dict(zip(pages, in_threads(self._page, pages, threading.Event()), strict=True))
         listing = Listing.load(index, contents.__getitem__, None if index.incomplete else only)  # those get renamed
         if self.is_guest:
             self.withheld = drop_withheld(listing)
@@ -155,6 +203,7 @@ class ShownSource(Source):
     def showing(self, total_bytes: int) -> Iterator[None]:
         self._total_bytes = total_bytes
         self._done_bytes = 0
+        self.expect(total_bytes)
         try:
             with ProgressLine(f"get {self.name}") as self._progress:
                 yield
@@ -162,6 +211,7 @@ class ShownSource(Source):
             self._progress = None
 
     def advance(self, count_bytes: int) -> None:
+        Source.advance(self, count_bytes)
         with self._lock:
             if self._progress is not None:
                 self._done_bytes = min(self._total_bytes, self._done_bytes + count_bytes)

@@ -131,6 +131,7 @@ class Staging:
         pieces = self._pieces([entry for entry in files if entry.path not in done], held)
         needed_bytes = sum(piece.length - piece.held for some in pieces.values() for piece in some)
         require_space(self._destination, needed_bytes, self._source.name)
+        self._source.expect(needed_bytes)
         folders = {entry.path if entry.type == "d" else entry.path.rpartition("/")[0] for entry in entries}
         modes = {entry.path: entry.mode & 0o777 | 0o700 for entry in entries}  # they stay where `chmod` is refused
         for folder in sorted({*folders, UNFINISHED}):

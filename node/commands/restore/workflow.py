@@ -1,7 +1,8 @@
 """Chooses the snapshot to restore, and restores it or as much of it as survives.
 
 A snapshot whose upload never finished is skipped for an older one. So is one that was stored and has since been
-damaged, unless the caller chooses `salvage`. That snapshot is then restored in part, with an error.
+damaged, unless the caller chooses `salvage`. That snapshot is then restored in part, with an error. An unavailable
+bucket says nothing about a snapshot, so the restore waits for it, and then fails.
 
 A restore has four steps:
 
@@ -46,6 +47,7 @@ from node.commands.restore.options import (
     SnapshotChoice,
 )
 from node.commands.restore.plan import Plan, Planner, rename_unfinished
+from node.commands.restore.progress import WAIT_SECONDS, RestoreProgress
 from node.commands.restore.publication import (
     Aside,
     backdate,
@@ -146,18 +148,20 @@ def restore(
     *,
     only: Selection | None = None,
     warn: Callable[[str], None] = lambda message: None,
+    progress: RestoreProgress | None = None,
 ) -> Restored:
     """Make `destination` equal to a snapshot of `name`. `directory` is the data directory of the agent to ask.
 
     With `only`, other paths are neither downloaded nor changed, and a watch of `destination` does not continue the
-    snapshot.
+    snapshot. `progress` says how long to wait for a bucket; by default, not at all.
 
-    Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled, and DISK_FULL.
+    Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled,
+    BUCKET_UNAVAILABLE and DISK_FULL.
     """
     if OUTSIDE in name:  # a neighbouring job may have written these files
         policy = ONLY_ADD
         only = only or Selection(["*"])
-    job = _Job(directory, short_name(name), choice, policy, only, warn)
+    job = _Job(directory, short_name(name), choice, policy, only, warn, progress or RestoreProgress())
     rows = [choice.retired] if choice.retired else job.candidates()
     with restore_errors(name, destination), job.working_in(destination):
         for _ in range(ROUNDS_MAX):
@@ -195,16 +199,23 @@ def restore_outside(directory: Path, name: str, destination: Path, say: Callable
     with usage_errors(writing=folder), writable(str(destination)), suppress(FileExistsError):
         folder.mkdir()
         (folder / IGNORE_FILE).write_text("*\n")
-    restored = restore(directory, name, folder, SnapshotChoice(salvage=True), warn=say)
+    progress = RestoreProgress(WAIT_SECONDS, say)
+    restored = restore(directory, name, folder, SnapshotChoice(salvage=True), warn=say, progress=progress)
     say(f"{folder} has the saves from outside --dir, as on {restored.node} at {moment(restored.time)}")
     restored.require_whole(say)
 
 
 def salvage_save(
-    directory: Path, save: Row, destination: Path, only: Selection | None, aside: Aside, restored: Restored
+    directory: Path,
+    save: Row,
+    destination: Path,
+    only: Selection | None,
+    aside: Aside,
+    restored: Restored,
+    progress: RestoreProgress,
 ) -> None:
     """Restore the intact files of a multi-host save, and add them to `restored`. Raises SporeError and OSError."""
-    source = Source(directory, save["name"], save["shares"][0], salvages=True)
+    source = Source(directory, save["name"], save["shares"][0], salvages=True, progress=progress)
     listing = listing_of_shares(source, save["shares"], save["path"])
     if only is not None:
         only.narrow(listing, save["name"], must_match=False)
@@ -292,6 +303,7 @@ class _Job:
     policy: LocalPolicy
     only: Selection | None
     warn: Callable[[str], None]
+    progress: RestoreProgress = field(default_factory=RestoreProgress)
     root: str = ""  # the destination's real path
     lock: BinaryIO = field(init=False)
     root_mode: ExitStack = field(default_factory=ExitStack)  # closing it makes a read-only root read-only again
@@ -329,7 +341,9 @@ class _Job:
         if self.choice.at is None and not self.choice.follows and has_lost_most_files:
             self.warn(f"most files were deleted after {moment(fullest['time'])}; --at with that time restores them")
         if self.policy.keep_newer and rows[0]["available"]:
-            first = before_failed_attempts(rows, partial(Source, self.directory, self.name), self.warn)
+            first = before_failed_attempts(
+                rows, partial(Source, self.directory, self.name, progress=self.progress), self.warn
+            )
             return rows[first:]
         return rows
 
@@ -381,8 +395,8 @@ class _Job:
                     return self.first_of([rows[0] | {"was_stored": True}])
                 break  # the newer snapshot may have that path, so report why it failed
             except READ_ERRORS as error:
-                # Do not fall back if the cause is local, or if the provider can retrieve the snapshot from its archive.
-                if error.code in (*LOCAL_CODES, Code.BUCKET_ARCHIVED):
+                # Do not fall back if the cause is local, or if the bucket can deliver the snapshot later.
+                if error.code in (*LOCAL_CODES, Code.BUCKET_ARCHIVED, Code.BUCKET_UNAVAILABLE):
                     raise CommandError(f"{self.name} cannot be restored: {error}", code=error.code) from error
                 self._require_kept(row["snapshot"])
                 why = str(error)
@@ -393,7 +407,7 @@ class _Job:
 
     def _restore_one(self, row: Row, earlier: list[Row], salvages: bool) -> Restored:
         """Restore one snapshot. With `salvages`, damaged files are listed in the result instead of raising an error."""
-        source = Source(self.directory, self.name, row["snapshot"], salvages=salvages)
+        source = Source(self.directory, self.name, row["snapshot"], salvages=salvages, progress=self.progress)
         if self.only is None:
             restored = self._restore_all(source, row, earlier)
         else:

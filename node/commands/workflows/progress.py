@@ -91,7 +91,7 @@ class Display:
 
     def clear(self) -> None:
         """Erase the lines, so that other output can follow."""
-        with self._lock:
+        with self._lock, suppress(OSError):  # the terminal may have been closed
             print(self._erase, end="", file=sys.stderr, flush=True)
             self._erase = ""
 

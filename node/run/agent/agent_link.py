@@ -2,12 +2,14 @@
 
 import os
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from node.base.ipc.client import Client, ask_within
 from node.base.ipc.errors import CommandError
 from node.base.ipc.runs import RUNNING
+from node.commands.restore.progress import RestoreProgress
 from node.commands.workflows.background import ensure_agent
 from node.commands.workflows.errors import usage_errors
 from node.run.agent import alerting
@@ -97,9 +99,10 @@ class AgentLink:
         """
         if self.bucket is None:
             return
+        progress = RestoreProgress(options.wait_seconds, say)
         with Client(self.directory) as client:
             for name in (options.name, *options.other_watch_names().values()):
-                damage = client.ask("adopt_stream", name=f"watch/{name}")["damage"]
+                damage = progress.patiently(partial(client.ask, "adopt_stream", name=f"watch/{name}"))["damage"]
                 if not damage or damage in self._reported:
                     continue
                 if not (self._force or client.ask("snapshots", name=name)[0]["checkpoint"]):

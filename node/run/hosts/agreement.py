@@ -5,6 +5,7 @@ restores what it needs of it. If one cannot, the first host chooses again. No co
 """
 
 import secrets
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -12,7 +13,7 @@ from functools import partial
 from node.base.ipc.errors import CommandError
 from node.commands.restore import set_aside_torn
 from node.commands.restore.publication import Aside
-from node.commands.restore.source import LOCAL_CODES, Source
+from node.commands.restore.source import LOCAL_CODES
 from node.commands.restore.workflow import discard_staged, restore_errors
 from node.run.hosts import own_steps, plain_checkpoints
 from node.run.hosts.rendezvous import TEXT_MAX, Note, Rendezvous
@@ -53,7 +54,7 @@ class Agreement:
         self._whole = whole
         self._folder = resumption.folder
         self._globs = resumption.globs
-        self._saves = Saves(resumption.directory, resumption.name, resumption.folder)
+        self._saves = Saves(resumption.directory, resumption.name, resumption.folder, resumption.progress)
         self._chooser = Chooser(resumption, self._saves)
 
     def restore_alone(self) -> Start:
@@ -86,10 +87,11 @@ class Agreement:
         listing = chooser.listing_of(chooser.newest_available_snapshot())
         recipient = Recipient(may_take_host_files=self._resumption.force)
         while saves := chooser.choose_saves(listing, local):
+            began = time.monotonic()
             failure = self._try_restore(partial(self._saves.restore_step, saves, recipient))
             if not failure:
                 return tuple(save["path"] for save in saves)
-            chooser.note_failure([save["id"] for save in saves], failure)
+            chooser.note_failure([save["id"] for save in saves], failure, self._resumption.progress.gained_at > began)
         return ()
 
     def restore_together(self, rendezvous: Rendezvous, job: Job) -> Start:
@@ -105,18 +107,20 @@ class Agreement:
             if is_first_host:
                 self._announce_choice(rendezvous)
             choice_id, point = _await_new_choice(rendezvous, choice_id)
+            began = time.monotonic()
             failure = self._try_restore(partial(self._restore_point, point, rendezvous, job))
             if failure:
-                rendezvous.post(failed=choice_id, why=failure[:TEXT_MAX], ready="")
+                has_gained = self._resumption.progress.gained_at > began
+                rendezvous.post(failed=choice_id, why=failure[:TEXT_MAX], gained=has_gained, ready="")
             else:
-                rendezvous.post(failed="", why="", ready=choice_id)
+                rendezvous.post(failed="", why="", gained=False, ready=choice_id)
             notes = _await_results(rendezvous, choice_id)
             if all(note.ready == choice_id for note in notes):
                 saves = self._saves_of(point) if point.saves else []
                 return Start(continued, tuple(save["path"] for save in saves))
             failures = [f"host {host}: {note.why}" for host, note in enumerate(notes) if note.failed == choice_id]
             if is_first_host and failures:
-                self._chooser.note_failure(point.saves, failures[0])
+                self._chooser.note_failure(point.saves, failures[0], any(note.gained for note in notes))
 
     def _restore_and_offer_own(self, rendezvous: Rendezvous, job: Job) -> bool:
         """Restore this host's own snapshot, and offer its steps to the first host. Returns whether there was one.
@@ -147,6 +151,7 @@ class Agreement:
         """Run one step of a restore. Returns "" if it succeeds, or why it failed if another try or choice may help.
 
         A failure of this machine, such as a full disk, raises CommandError, because an older checkpoint is no remedy.
+        So does a bucket that has been unavailable for the whole timeout.
         """
         resumption = self._resumption
         aside = Aside(str(self._folder))
@@ -154,7 +159,7 @@ class Agreement:
             try:
                 restore(aside)
             except SporeError as error:
-                if error.code in (*LOCAL_CODES, Code.CONFLICT):
+                if error.code in (*LOCAL_CODES, Code.CONFLICT) or resumption.progress.has_given_up:
                     raise
                 return str(error).encode("ascii", "replace").decode()  # other characters would overfill a note
             finally:
@@ -180,7 +185,7 @@ class Agreement:
             return
         discard_save_downloads(self._folder)
         if point.snapshot:
-            source = Source(self._resumption.directory, self._resumption.name, point.snapshot)
+            source = self._resumption.source_of(point.snapshot)
             plain_checkpoints.copy_newest(source, self._folder, self._globs, job.host == 0, aside)
         else:
             self._set_aside_unusable(point, aside)

@@ -48,6 +48,7 @@ class Note:
     choice: dict[str, Any] = field(default_factory=dict)  # from the first host: a resume point, with an `id`
     failed: str = ""  # the id of a choice that this host could not restore, and why
     why: str = ""
+    gained: bool = False  # that try has downloaded more than the earlier ones
     ready: str = ""  # the id of the choice that it has restored
     started: bool = False
     deadline: float = 0.0  # of a preemption notice for this host

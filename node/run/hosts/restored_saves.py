@@ -8,6 +8,7 @@ from pathlib import Path
 
 from node.base.ipc.errors import AgentResponseError, CommandError
 from node.commands.restore.options import LocalPolicy, SnapshotChoice
+from node.commands.restore.progress import WAIT_SECONDS, RestoreProgress
 from node.commands.restore.publication import Aside, move
 from node.commands.restore.refresh import Refresh
 from node.commands.restore.retired import kept_snapshots, retired_listing, retired_snapshots
@@ -43,6 +44,7 @@ class RunSaves:
         self._directory = directory
         self._records = records or directory
         self._name = short_name(name)
+        self._progress = RestoreProgress()
         is_run = "/" not in self._name  # and not one host or one further directory of a run
         self._known = Saves(directory, self._name, Path()).rows() if is_run else []
         # A save that was damaged after its upload is restored in part, and not skipped.
@@ -100,6 +102,7 @@ class RunSaves:
         No snapshot has the files of a multi-host save, so `spore restore` would otherwise deliver the run without its
         checkpoint.
         """
+        self._progress = RestoreProgress(0.0 if follows else WAIT_SECONDS, warn)  # a follower tries again by itself
         is_current = at is None and not (node or snapshot)
         step = self.current() if is_current else self.with_id(snapshot)
         choice = SnapshotChoice(salvage=True, follows=follows)
@@ -119,7 +122,7 @@ class RunSaves:
             if self._rows and not follows and not (is_current and self._rows[0].get("replaced")):
                 listing = shell.command("spore", "restore", self._name, "--list")
                 warn(f"none of the checkpoints that several hosts wrote is restored; see `{listing}`")
-            return restore(self._directory, self._name, folder, choice, policy, warn=warn)
+            return restore(self._directory, self._name, folder, choice, policy, warn=warn, progress=self._progress)
         newest = next(row for row in self._rows if row["whole"])
         if is_current and not newest["available"]:
             warn(f"{newest['path']} is skipped, because some of it is on no reachable node")
@@ -148,7 +151,7 @@ class RunSaves:
             folder.mkdir(parents=True, exist_ok=True)
             for row in step:
                 save = row | {"name": f"{self._name}/{row['checkpoint']}", "path": row["checkpoint"]}
-                salvage_save(self._directory, save, folder, only, aside, restored)
+                salvage_save(self._directory, save, folder, only, aside, restored, self._progress)
         _warn_of_set_aside(folder, aside, warn)
         return restored
 
@@ -161,8 +164,16 @@ class RunSaves:
         local files that equal the saves' need no download. The saves of an earlier restore stay until these are whole.
         """
         leave = self._refresh(folder).record.saves | {save["path"] for save in step}
-        restored = restore(self._directory, self._name, folder, choice, replace(policy, leave=leave), warn=warn)
-        saves = Saves(self._directory, self._name, folder.resolve())
+        restored = restore(
+            self._directory,
+            self._name,
+            folder,
+            choice,
+            replace(policy, leave=leave),
+            warn=warn,
+            progress=self._progress,
+        )
+        saves = Saves(self._directory, self._name, folder.resolve(), self._progress)
         aside = self._refresh(folder)
         earlier = aside.record.saves
         aside.record.saves = set()
@@ -186,10 +197,10 @@ class RunSaves:
             try:
                 yield
             except READ_ERRORS as error:
-                if error.code in LOCAL_CODES:
+                if error.code in (*LOCAL_CODES, Code.BUCKET_UNAVAILABLE):
                     raise
                 for save in saves:
-                    salvage_save(self._directory, save, folder, only, aside, restored)
+                    salvage_save(self._directory, save, folder, only, aside, restored, self._progress)
                 if not restored.missing:
                     if only is None:
                         raise  # the damage is elsewhere, such as in the best model that these saves name
@@ -225,14 +236,16 @@ class RunSaves:
         The user's paths may be in the snapshot or in a multi-host save, which is stored apart from it, so both are
         searched.
         """
-        saves = Saves(self._directory, self._name, folder.resolve())
+        saves = Saves(self._directory, self._name, folder.resolve(), self._progress)
         named = [row for row in others if row["available"] and only.has(row["path"])]
         by_path: dict[str, Row] = {}
         for save in (*step, *named):
             by_path.setdefault(save["path"], save)
         selected = [save for save in by_path.values() if _is_selected(saves, save, only)]
         policy = replace(policy, leave=list(by_path))
-        restored = restore(self._directory, self._name, folder, choice, policy, only=only, warn=warn)
+        restored = restore(
+            self._directory, self._name, folder, choice, policy, only=only, warn=warn, progress=self._progress
+        )
         aside = self._refresh(folder)
         for save in selected:
             with self._salvaging([save], folder, only, aside, restored):

@@ -2,11 +2,9 @@
 
 import time
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from node.commands.restore.source import Source
 from node.run.hosts.own_steps import common_step_id
 from node.run.hosts.plain_checkpoints import UNNUMBERED
 from node.run.hosts.rendezvous import Note
@@ -14,7 +12,7 @@ from node.run.hosts.save_steps import is_restorable, newest_step, reason_to_wait
 from node.run.hosts.saves import Saves
 from node.run.restoring.resume import RETRY_SECONDS, Resumption
 from node.saves.proofs import NAMES_A_RANK
-from protocol.errors import SporeError
+from protocol.errors import Code, SporeError
 from protocol.steps import has_advanced
 from storage.portable.shares import Row
 from storage.snapshots.listing import Listing
@@ -51,7 +49,7 @@ class Chooser:
     resumption: Resumption
     saves: Saves
     _given_up: set[str] = field(default_factory=set)  # the ids of the saves that --force skips
-    _retry_until: float | None = None  # set at the first failure
+    _retry_until: float | None = None  # set at the first failure, and again after each gain
 
     def choose(self, offers: list[Note]) -> ResumePoint:
         """Choose what a job resumes from. `offers` has each host's note, with the steps of its own checkpoints.
@@ -84,11 +82,15 @@ class Chooser:
     def listing_of(self, snapshot: Row | None) -> Listing:
         """Read a snapshot's listing to learn its checkpoints. It is empty if there are none, or if the read fails.
 
-        A failure is not reported here, because every host reads the listing again if the snapshot is chosen.
+        A failure is not reported here, because every host reads the listing again if the snapshot is chosen. An
+        unavailable bucket raises CommandError, because an older save would be chosen without the listing.
         """
         if snapshot is not None and snapshot["checkpoint"]:
-            with suppress(SporeError):
-                return Source(self.resumption.directory, self.resumption.name, snapshot["snapshot"]).listing()
+            try:
+                return self.resumption.source_of(snapshot["snapshot"]).listing()
+            except SporeError as error:
+                if error.code is Code.BUCKET_UNAVAILABLE:
+                    raise
         return Listing()
 
     def _common_point(self, offers: list[Note]) -> ResumePoint:
@@ -158,15 +160,18 @@ class Chooser:
             return bool(advanced)
         try:
             return not self.saves.is_copied_in(save, listing)
-        except SporeError:  # the restore reports why the save cannot be read
-            return False
+        except SporeError as error:
+            if error.code is Code.BUCKET_UNAVAILABLE:
+                raise
+            return False  # the restore reports why the save cannot be read
 
-    def note_failure(self, save_ids: Sequence[str], why: str) -> None:
+    def note_failure(self, save_ids: Sequence[str], why: str, has_gained: bool = False) -> None:
         """Pause before the next choice, because a destroyed node counts as a holder for a few more seconds.
 
         Once failures have lasted for the timeout, this raises CommandError. With --force it skips these saves instead.
+        The timeout starts again if the failed try `has_gained`, as `RestoreProgress` defines it.
         """
-        if self._retry_until is None:
+        if self._retry_until is None or has_gained:
             self._retry_until = time.monotonic() + self.resumption.seconds
         if time.monotonic() > self._retry_until:
             if not (self.resumption.force and save_ids):

@@ -15,6 +15,7 @@ from pathlib import Path
 from node.base.ipc.errors import CommandError
 from node.commands.restore.damage import drop_collisions
 from node.commands.restore.plan import is_same
+from node.commands.restore.progress import RestoreProgress
 from node.commands.restore.publication import Aside, private_folder
 from node.commands.restore.shares import listing_of_shares
 from node.commands.restore.source import Source
@@ -91,6 +92,7 @@ class SaveDownload:
     save: Row
     host: int
     blocks: Blocks
+    progress: RestoreProgress = field(default_factory=RestoreProgress)
 
     def run(self, needs: Needs, local: LocalFiles, aside: Aside) -> None:
         """Stage the missing files, then move the differing local ones aside, and then move the staged ones in.
@@ -146,7 +148,7 @@ class SaveDownload:
             return (entry.path, entry.text, entry.mtime_ns) in wanted
 
         shares = self.save["shares"]
-        source = Source(self.directory, self.save["name"], shares[0], has_ranges=True)
+        source = Source(self.directory, self.save["name"], shares[0], has_ranges=True, progress=self.progress)
         listing = listing_of_shares(source, shares, self.save["path"], is_wanted)
         drop_collisions(f"{self.folder}/{RESTORING}", source, listing)
         staging.parent.mkdir(exist_ok=True)

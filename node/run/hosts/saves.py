@@ -6,7 +6,8 @@ A save is one checkpoint directory that several hosts wrote. Each host's files i
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from blake3 import blake3
 
 from node.base.ipc.client import Client, ask
 from node.base.ipc.errors import CommandError
+from node.commands.restore.progress import RestoreProgress
 from node.commands.restore.publication import Aside
 from node.commands.restore.selection import Selection
 from node.run.hosts.save_download import SaveDownload, compare_with_save, discard_save_downloads
@@ -47,6 +49,7 @@ class Saves:
     directory: Path
     name: str
     folder: Path
+    progress: RestoreProgress = field(default_factory=RestoreProgress)
 
     def rows(self) -> list[Row]:
         """List the saves, newest first, each with its `path` in the directory and an `id` that fits into a note.
@@ -112,7 +115,9 @@ class Saves:
             )
         needs = needs_of(files, recipient.host, recipient.only_own_ranks)
         local = compare_with_save(self.folder, save["path"], files, needs, aside)
-        SaveDownload(self.directory, self.folder, save, recipient.host, self._blocks).run(needs, local, aside)
+        SaveDownload(self.directory, self.folder, save, recipient.host, self._blocks, self.progress).run(
+            needs, local, aside
+        )
 
     def is_copied_in(self, save: Row, listing: Listing) -> bool:
         """Whether each file that a snapshot has at a save's path is one of the save's, apart from logs.
@@ -151,11 +156,12 @@ class Saves:
         for path in needs.whole:
             affected.update(str(parent) for parent in Path(path).parents)
         local.different = [path for path in local.different if path in affected]
-        SaveDownload(self.directory, self.folder, save, 0, self._blocks).run(needs, local, aside)
+        SaveDownload(self.directory, self.folder, save, 0, self._blocks, self.progress).run(needs, local, aside)
 
     def _files_of(self, save: Row) -> list[Row]:
         """List every host's files of a whole save."""
-        return list(ask(self.directory, "save_files", name=save["name"], version=save["digest"]))
+        request = partial(ask, self.directory, "save_files", name=save["name"], version=save["digest"])
+        return list(self.progress.patiently(request))
 
     def _blocks(self, request: str, arguments: dict[str, Any]) -> Iterator[memoryview]:
         """Send a request to the agent, and yield the bytes that follow its response."""

@@ -17,6 +17,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -25,14 +26,18 @@ from node.base.ipc.errors import CommandError
 from node.capture.watch.input_files import InputFiles
 from node.commands.restore import LocalPolicy, SnapshotChoice, restore
 from node.commands.restore.artifacts import save_snapshot
+from node.commands.restore.progress import RestoreProgress
 from node.commands.restore.publication import Aside, is_real_folder, private_folder, remove_path, writable
 from node.commands.restore.refresh import Refresh
 from node.commands.restore.selection import Selection
 from node.commands.workflows.get.download import fetch
+from node.run.messages import say
+from node.run.progress import showing
 from node.run.restoring.tidying import tidy_top_level
 from node.saves.attempts import files_in
 from node.saves.checkpoints import NEVER_FINISHED
 from protocol.errors import Code, code_of
+from protocol.streams.summary import short_name
 from storage.portable.file_locks import try_lock
 from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import Listing, joined
@@ -40,7 +45,7 @@ from storage.snapshots.listing import Listing, joined
 RETRY_SECONDS = 0.5
 ABANDONED_SECONDS = 600.0  # a download that was written to since may belong to another host on a shared disk
 _UNFINISHED = re.compile(rf".*?{NEVER_FINISHED}(?=/|$)")
-UNREACHABLE = (Code.UNAVAILABLE, Code.HOLDERS_DOWN)
+UNREACHABLE = (Code.UNAVAILABLE, Code.HOLDERS_DOWN, Code.BUCKET_UNAVAILABLE)
 
 
 @dataclass(slots=True)
@@ -154,19 +159,39 @@ def _download_with_retries(request: _Request, files: InputFiles, aside: Aside) -
     """Download the input, and return the paths of its files.
 
     The command cannot start without its input, so a temporary failure should not end the attempt. Unreachable holders
-    are retried until the timeout. Another host's restore to a shared disk is awaited without one.
+    are retried until a timeout without progress. Another host's restore to a shared disk is awaited without one.
     """
-    until = time.monotonic() + request.wait_seconds
+    progress = RestoreProgress(request.wait_seconds, say)
+    since = time.monotonic()
+    kept_bytes = 0
     is_watch = request.type == "watch"
     while True:
         try:
-            return _restore_watch(request, files) if is_watch else _fetch_artifact(request, files, aside)
+            if is_watch:
+                return _restore_watch(request, files, progress)
+            return _fetch_artifact(request, files, aside, progress)
         except CommandError as error:
+            if (found_bytes := _kept_bytes(request)) > kept_bytes:  # the download of one file reports no progress
+                kept_bytes = found_bytes
+                since = time.monotonic()
             is_other_host_restoring = is_watch and error.code is Code.CONFLICT
-            may_become_reachable = error.code in UNREACHABLE and time.monotonic() <= until
+            may_become_reachable = error.code in UNREACHABLE and not progress.is_overdue(since)
             if not (is_other_host_restoring or may_become_reachable):
                 raise
         time.sleep(RETRY_SECONDS)
+
+
+def _work_name(request: _Request) -> str:
+    """Name the directory of an artifact's download, so that a later attempt on this node finds it again."""
+    unique = sha256(os.fsencode(f"{socket.gethostname()} {request.state}")).hexdigest()[:8]
+    return f"{RESTORING}-{unique}"
+
+
+def _kept_bytes(request: _Request) -> int:
+    """Return the size of the files from which an artifact's download continues."""
+    with suppress(OSError):
+        return sum(status.st_size for status in files_in(f"{request.folder}/{_work_name(request)}").values())
+    return 0
 
 
 class _Unspared(Selection):
@@ -192,7 +217,7 @@ class _Unspared(Selection):
         return set()
 
 
-def _restore_watch(request: _Request, files: InputFiles) -> list[str]:
+def _restore_watch(request: _Request, files: InputFiles, progress: RestoreProgress) -> list[str]:
     """Restore an input that is a snapshot, and return the paths of its files. Local files that it lacks stay.
 
     Its directory may also hold the run's own files or another input, and those paths are spared. The caller records the
@@ -202,21 +227,20 @@ def _restore_watch(request: _Request, files: InputFiles) -> list[str]:
     folder = Path(request.folder)
     choice = SnapshotChoice(snapshot=request.version)
     policy = LocalPolicy(keep_extra=True, records=request.data)
-    restore(request.data, request.name, folder, choice, policy, only=only, warn=request.notes.append)
+    warn = request.notes.append
+    with showing(f"restoring the input {short_name(request.name)}", progress.position):
+        restore(request.data, request.name, folder, choice, policy, only=only, warn=warn, progress=progress)
     return only.paths
 
 
-def _fetch_artifact(request: _Request, files: InputFiles, aside: Aside) -> list[str]:
-    """Download an input that is a file or a directory artifact, move it into place, and return its files' paths.
-
-    The download's directory has a fixed name, so that a later attempt on this node finds it again.
-    """
-    unique = sha256(os.fsencode(f"{socket.gethostname()} {request.state}")).hexdigest()[:8]
-    work = private_folder(request.folder, f"{RESTORING}-{unique}")
+def _fetch_artifact(request: _Request, files: InputFiles, aside: Aside, progress: RestoreProgress) -> list[str]:
+    """Download an input that is a file or a directory artifact, move it into place, and return its files' paths."""
+    work = private_folder(request.folder, _work_name(request))
     base_name = request.name.rpartition("/")[2]
     download = f"{work}/{base_name}"
     remove_path(download)
-    fetch({"name": request.name, "version": request.digest}, download, request.data, save_snapshot)
+    save = partial(save_snapshot, progress=progress)
+    fetch({"name": request.name, "version": request.digest}, download, request.data, save)
     if request.type == "file":
         staged = work
         paths = [base_name]

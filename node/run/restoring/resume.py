@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
@@ -13,7 +13,9 @@ from node.base.ipc.errors import CommandError
 from node.commands.restore import LocalPolicy, restore, set_aside_torn
 from node.commands.restore.attempt_label import AttemptLabel
 from node.commands.restore.damage import INCOMPLETE
+from node.commands.restore.progress import RestoreProgress
 from node.commands.restore.retired import kept_snapshots
+from node.commands.restore.source import Source
 from node.commands.restore.workflow import Restored, complete_among
 from node.run.messages import listed
 from node.run.restoring.tidying import report_set_aside, set_aside_training
@@ -55,6 +57,7 @@ class Resumption:
     globs: Sequence[str] = ()  # of `--checkpoints`
     training: int = 0  # the snapshots of an earlier one do not count; see `Line`
     own_paths: Sequence[Path] = ()  # see `Options`
+    progress: RestoreProgress = field(default_factory=RestoreProgress)  # of all downloads of the attempt
 
     def await_records(self) -> KnownRun:
         """Wait until the agent has the other nodes' records, because an existing run would otherwise look new.
@@ -86,11 +89,12 @@ class Resumption:
     def restore(self, absent: list[str], wrote_last: bool, leave: Collection[str] = ()) -> bool:
         """Restore the newest complete snapshot that can be assembled, and return whether one was restored.
 
-        If the newest cannot be assembled, this retries while it may still arrive, and raises CommandError after the
-        timeout. Without a restore the local files stay, but torn checkpoints are moved aside so that no trainer loads
-        them. `absent` has the nodes that are down. `leave` has this host's shares, which no snapshot contains.
+        If the newest cannot be assembled, this retries while it may still arrive, and raises CommandError after
+        `seconds` without progress. Without a restore the local files stay, but torn checkpoints are moved aside so that
+        no trainer loads them. `absent` has the nodes that are down. `leave` has this host's shares, which no snapshot
+        contains.
         """
-        until = time.monotonic() + self.seconds
+        began = time.monotonic()
         say_once = cache(self.say)
         self._require_no_partial_restore()
         if self._continues_from_local_saves(wrote_last):
@@ -114,7 +118,7 @@ class Resumption:
                 if restored is not None:
                     return True
                 break
-            if time.monotonic() > until:
+            if time.monotonic() > max(began, self.progress.gained_at) + self.seconds:
                 raise self.unavailable_error(reason_to_wait)
             time.sleep(RETRY_SECONDS)
         if self._may_have_earlier_training(self.snapshots(), wrote_last):
@@ -198,7 +202,7 @@ class Resumption:
         """
         policy = LocalPolicy(keep_newer=True, globs=self.globs, leave=leave)
         try:
-            restored = restore(self.directory, self.name, self.folder, policy=policy, warn=warn)
+            restored = restore(self.directory, self.name, self.folder, policy=policy, warn=warn, progress=self.progress)
         except CommandError as error:
             if error.code in (Code.UNAVAILABLE, Code.HOLDERS_DOWN):
                 return None
@@ -219,6 +223,9 @@ class Resumption:
 
     def _whole_checkpoints(self) -> list[str]:
         return [found.path for found in checkpoints_in(self.folder, self.globs) if found.whole]
+
+    def source_of(self, snapshot: str) -> Source:
+        return Source(self.directory, self.name, snapshot, progress=self.progress)
 
     def absent_nodes(self) -> list[str]:
         """Return the persistent nodes that are down now."""

@@ -65,6 +65,8 @@ class ProgressHandler:
             versions = files.values() or [newest_of(self.agent, name)]
             records = [record for version in versions for record in records_of(self.agent, version)]
             waiting = [backlog.open[record.key] for record in records if record.key in backlog.open]
+        elif backlog.is_alone and any(each.live for each in self.agent.external.buckets.each.values()):
+            return self._of_bucket()
         else:
             waiting = [*backlog.own_open(), *(pending for pending in backlog.open.values() if not pending.own)]
             records = [pending.record for pending in waiting]
@@ -92,6 +94,25 @@ class ProgressHandler:
             "bytes_done": bytes_done,
             "bytes_total": bytes_total,
             "transfers": [transfer_row(each) for each in uploads if each.peer in asked],
+        }
+
+    def _of_bucket(self) -> r.Progress:
+        """Report on the backlog of a node without peers, whose bucket takes their place."""
+        backlog = self.agent.core.backlog
+        buckets = self.agent.external.buckets
+        records = [pending.record for pending in backlog.open.values() if not backlog.is_backed_up(pending.record)]
+        uploads = max((each for each in buckets.each.values() if each.live), key=lambda each: each.unverified_bytes)
+        bytes_total = size_of_all(records)
+        why = uploads.sending.control.trouble or buckets.why_behind()
+        return {
+            "name": "",
+            "artifacts": count_artifacts(records),
+            "copies": 0,
+            "needed": 0,
+            "why": why if records else NO_REASON,
+            "bytes_done": min(bytes_total, uploads.unverified_bytes),
+            "bytes_total": bytes_total,
+            "transfers": [],
         }
 
     def _copies(self, record: Record, copies: int) -> tuple[set[NodeId], int]:
