@@ -15,7 +15,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from heapq import nsmallest
+from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -42,7 +43,7 @@ from storage.blobstore.disk_space import BLOCK_BYTES, TrashSize, disk_usage
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.safe_paths import create_if_missing
 from storage.blobstore.store import Store
-from storage.blobstore.trash_entries import pack_retired, record_fields, record_from, unpack_retired
+from storage.blobstore.trash_entries import name_in, pack_retired, record_fields, record_from, unpack_retired
 from storage.blobstore.trees import Trees, layout_of
 from storage.files import FileLayer, opened
 from storage.portable.descriptors import open_descriptor
@@ -149,7 +150,7 @@ class Trash:
         self._listed_mtime_ns: int | None = None
         self._listed_at = time.monotonic()
 
-    @property
+    @cached_property
     def folder(self) -> Path:
         return self._store.own / "trash"
 
@@ -361,6 +362,8 @@ class Trash:
             self.size(exact=True)
             erased = []
             for entry in self._contents.versions(name):
+                if not self._may_begin_with(entry, name):
+                    continue
                 with suppress(OSError, ValueError):
                     record = self._read(entry).record
                     if called(record.name) == name and self.admission.is_erased(record):
@@ -449,37 +452,47 @@ class Trash:
 
     def _read_retired(self, entry: TrashEntry) -> Retired | None:
         with suppress(OSError, ValueError):  # evicted just now, still being written, or damaged
-            return unpack_retired(json.loads((self.folder / f"{entry.id}.json").read_bytes()))
+            return unpack_retired(self._read_json(entry))
         return None
 
     def page(self, after: str = "", prefix: str = "") -> tuple[list[Trashed], str]:
         """The restorable versions whose names begin with `prefix`, after a cursor, and the next one ("" at the end).
 
-        The record of another name is read only once, and only if another process has added its entry.
+        One record of each other name and writer is read once, and only if another process has added its entries.
         """
         if not after:
             self.size(exact=True)
         with self._lock:
-            entries = self._contents.versions(prefix)
-        first_ns = int(after[:16] or "0", 16)
-        later = [entry for entry in entries if entry.at_ns > first_ns or (entry.at_ns == first_ns and entry.id > after)]
-        # An id begins with the time, and formatting all ids for each page would take most of a search's time.
-        last_ns = max(nsmallest(PAGE_ENTRIES, [entry.at_ns for entry in later]), default=0)
-        earliest = [entry for entry in later if entry.at_ns <= last_ns]
-        page = nsmallest(PAGE_ENTRIES, earliest, key=lambda entry: entry.id)
+            page = list(islice(self._contents.versions(prefix, after), PAGE_ENTRIES))
         found = []
         for entry in page:
+            if not self._may_begin_with(entry, prefix):
+                continue
             with suppress(OSError, ValueError):  # evicted just now, or torn by a crash
                 trashed = self._read(entry)
                 if called(trashed.record.name).startswith(prefix) and self.has(entry.digest):
                     found.append(trashed)
         return found, page[-1].id if len(page) == PAGE_ENTRIES else ""
 
+    def _may_begin_with(self, entry: TrashEntry, prefix: str) -> bool:
+        """Whether a version's name begins with a prefix, or cannot be read. It skips the checks of a whole record."""
+        name = self._contents.names.get(entry.group)
+        if name is None:
+            try:
+                name = called(name_in(self._read_json(entry)))
+            except OSError, ValueError:
+                return True
+            with self._lock:
+                self._contents.note_name(entry, name)
+        return name.startswith(prefix)
+
     def _read(self, entry: TrashEntry) -> Trashed:
-        trashed = Trashed.unpacked(json.loads((self.folder / f"{entry.id}.json").read_bytes()))
-        with self._lock:
-            self._contents.note_name(entry, called(trashed.record.name))
-        return trashed
+        return Trashed.unpacked(self._read_json(entry))
+
+    def _read_json(self, entry: TrashEntry) -> object:
+        """Parse an entry's record. A search reads up to 100,000, and a `Path` for each would double its time."""
+        with open(f"{self.folder}/{entry.id}.json", "rb", buffering=0) as file:
+            return json.loads(file.readall().decode())
 
     @contextmanager
     def protected(self, *digests: Digest) -> Iterator[None]:

@@ -22,6 +22,14 @@ def record_from(fields: object) -> Record:
     raise ValueError("a record in the trash is malformed")
 
 
+def name_in(fields: object) -> str:
+    """Return the record's name from the JSON form of a trashed version. Raises ValueError."""
+    match fields:
+        case {"record": [str(name), *_]}:
+            return name
+    raise ValueError("a record in the trash is malformed")
+
+
 def pack_retired(retired: Retired) -> dict[str, Any]:
     return {
         "index": record_fields(retired.index),
