@@ -22,6 +22,7 @@ from botocore.loaders import Loader
 from botocore.session import Session
 
 from node.objectstore.locations import Location, read_endpoint
+from node.objectstore.plain_requests import PlainRequests
 from node.objectstore.session import CURRENT, ISSUER_SECONDS, SilentSourceError, credential_lookup, renewed
 from node.objectstore.transport import Transport
 from node.objectstore.values import BucketCredentialsError, BucketUnusableError, RequestControl
@@ -169,6 +170,7 @@ def new_client(session: Any, transport: Transport, endpoint: str | None, address
     events.register("before-send", partial(_send, transport))
     events.register("before-parse", _lower_booleans)
     events.register("after-call", _check_response)
+    client.plain_requests = PlainRequests(client, transport)
     return client
 
 

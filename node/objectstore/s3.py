@@ -76,8 +76,7 @@ class S3(Bucket):
         return self._session.ask(request, lambda client: getattr(client, operation)(**place, **parameters))
 
     def _call_object(self, client: Any, request: Request, version: str) -> None:
-        operation = getattr(client, f"{request.method.lower()}_object")
-        operation(Bucket=self.location.bucket, Key=request.key, **({"VersionId": version} if version else {}))
+        client.plain_requests.send(self.location.bucket, request, version)
 
     def _pages(self, key: str, operation: str, **parameters: object) -> Iterator[Any]:
         """Yield the pages of a listing. botocore's paginators cannot repeat a page, and accept a missing marker."""
