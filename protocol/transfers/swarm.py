@@ -15,7 +15,8 @@ uplink. The source's uplink thus stays busy, and a node's death loses at most a 
 Zhang, 2005) reaches the same optimum with known rates, and rarest-first is from BitTorrent (Cohen, 2003).
 
 A long link needs more data in flight. It gets more requests at once, longer requests, and a larger unshared part: other
-nodes learn of a piece, copy it and report that only several round trips later.
+nodes learn of a piece, copy it and report that only several round trips later. If a node downloads nothing
+else, it has up to twice as many requests while that raises its throughput (`Widening`).
 
 Sources only serve ranges. A holder of any release can therefore help, and a source's death invalidates no plan.
 """
@@ -26,12 +27,12 @@ from random import Random
 
 from protocol.backoff import backoff
 from protocol.chunks import CHUNK_BYTES
-from protocol.links.parallelism import FAR_MS, NEAR_CONNECTIONS, connections_for
+from protocol.links.parallelism import FAR_MS, NEAR_CONNECTIONS, WIDE_REQUESTS_MAX, Widening, connections_for
 from protocol.transfers.pieces import PIECE_CHUNKS_MAX, Layout, PieceCounts, PieceOwners, ring_neighbours, stripe_pieces
 from protocol.values import ChunkRange, NodeId
 
 ALONE_SHARE = 16  # fetch new pieces while less than this fraction is only with us: the most that a death loses
-ASKS_MAX = 12  # concurrent requests: enough to fill any link, few enough for a thread each
+ASKS_MAX = 12  # concurrent requests without `Widening`: enough to fill most links, few enough for a thread each
 RUN_MS = 200  # a fetcher requests as many pieces at once as arrive in this time, to save overhead
 RUN_ROUND_TRIPS = 6  # added to that time on a long link, because a connection is idle for one round trip per request
 SHARING_ROUND_TRIPS = 8  # the unshared part grows by what arrives in this time: twice the delay of sharing a piece
@@ -127,7 +128,9 @@ class Swarm:
         self.asked = 0  # the pieces of all open requests
         self.listed = False  # we have the chunk list; until then, one piece is requested at a time
         self.is_urgent = False  # pieces have no owners, because the source has paused the other fetchers
+        self.may_widen = True  # this node has no other download that needs the threads
         self.why = ""  # the last failure
+        self._widening = Widening(ASKS_MAX, WIDE_REQUESTS_MAX)
         self._brought = 0  # pieces that no comparable fetcher had when they arrived
         self._far_ms = 0  # the longest round trip to a source, if any link is long
         self._in_transit = 0  # pieces that a seed delivers in `SHARING_ROUND_TRIPS`
@@ -217,6 +220,8 @@ class Swarm:
         if source is not None:
             source.failures = 0
             self._measure(source, ask.count, spent_ms, round_trip_ms)
+        if self._far_ms and self.may_widen:
+            self._widening.moved(self.layout.run(ask.piece, ask.count).count * CHUNK_BYTES, now_ms / 1000)
         spread = self._spread(now_ms)
         self.have |= ask.pieces
         self._brought |= ask.pieces & ~self._beside_us(spread)
@@ -234,7 +239,7 @@ class Swarm:
             source.connections = connections_for(round_trip_ms, run_bytes * 1000 // spent_ms)
         self._far_ms = max(self._far_ms, source.far_ms)
         if source.seed:
-            self._in_transit = source.connections * SHARING_ROUND_TRIPS * self._far_ms // source.piece_ms
+            self._in_transit = self._widened(source.connections) * SHARING_ROUND_TRIPS * self._far_ms // source.piece_ms
 
     def on_failure(self, number: int, why: str, now_ms: int, forever: bool = False, unreached: bool = False) -> None:
         """Record a failed request, and back off from its source, or ban it if it sent wrong bytes (`forever`).
@@ -271,7 +276,8 @@ class Swarm:
         per_source = self._per_source(usable)
         spread: PieceCounts | None = None
         for running in range(per_source):
-            for source in self._in_order([each for each in usable if each.running <= running < each.connections]):
+            free = [each for each in usable if each.running <= running < self._widened(each.connections)]
+            for source in self._in_order(free):
                 if len(self.asks) >= self._asks_max(now_ms):
                     break
                 spread = spread or self._spread(now_ms)
@@ -286,7 +292,12 @@ class Swarm:
         if len(usable) > SOURCES_FEW:
             return 1
         wanted = max([source.connections for source in usable], default=0)
-        return min(wanted, max(NEAR_CONNECTIONS, ASKS_MAX // (len(self.fetchers) + 1)))
+        share = self._widened(ASKS_MAX) // (len(self.fetchers) + 1)
+        return min(self._widened(wanted), max(NEAR_CONNECTIONS, share))
+
+    def _widened(self, requests: int) -> int:
+        """Scale a number of concurrent requests by the factor that has raised the throughput."""
+        return requests * self._widening.limit // ASKS_MAX if self.may_widen else requests
 
     def _forget_silent_neighbours(self) -> None:
         """Drop downloaders that never reported progress. They may have finished, leaving their pieces unfetched."""
@@ -296,7 +307,9 @@ class Swarm:
 
     def _asks_max(self, now_ms: int) -> int:
         """Return the limit of open requests. Without the chunk list it is one, or one more if the others are slow."""
-        return ASKS_MAX if self.listed else len(self.asks) + 1 if self._is_slow(now_ms) or not self.asks else 1
+        if self.listed:
+            return self._widened(ASKS_MAX)
+        return len(self.asks) + 1 if self._is_slow(now_ms) or not self.asks else 1
 
     def _ask(self, source: Source, pieces: int, now_ms: int) -> PieceRequest:
         """Request one of these pieces, and some of those that directly follow it."""

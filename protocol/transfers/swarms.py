@@ -145,6 +145,7 @@ class Swarms:
     def _pump(self, under_way: UnderWay) -> None:
         swarm = under_way.swarm
         swarm.is_urgent = under_way.record.digest in self._urgent
+        swarm.may_widen = len(self.under_way) == 1
         for ask in swarm.next(self.ctx.now_ms):
             run = swarm.layout.run(ask.piece, ask.count)
             self.ctx.emit(Pull(ask.number, under_way.transfer, under_way.record, ask.source, run))

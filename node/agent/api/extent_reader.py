@@ -24,12 +24,12 @@ from node.peers.content.holder_reads import ChunkLists, HolderReads
 from node.peers.content.range_reader import SourceFailedError
 from node.peers.content.workers import Workers
 from protocol.chunks import CHUNK_BYTES
-from protocol.links.parallelism import NEAR_CONNECTIONS
+from protocol.links.parallelism import NEAR_CONNECTIONS, WIDE_REQUESTS_MAX, Widening
 from protocol.links.ranges import STEP_BYTES, Extent, Span, Step, steps
 from protocol.transfers.holders import holders
 from protocol.values import Digest, NodeId, Record, StoreId
 
-STEPS_MAX = 12  # in flight for one request: 48 MiB, enough for a few holders on long links
+STEPS_MAX = 12  # in flight for one request: 48 MiB, which `Widening` may double for downloads on long links
 ALL_STEPS_MAX = 48  # shared by all requests, each of which gets at least one; also the number of threads
 WATCH_SECONDS = 0.5  # between checks whether the holders are still alive
 IDLE_SECONDS, IDLE_MAX = 20.0, 4  # an idle copy stays open, because closing deletes a temporary download
@@ -71,9 +71,9 @@ class _Stream:
             return memoryview(bytearray(size))
         return self.buffers.pop() if self.buffers else memoryview(mmap.mmap(-1, STEP_BYTES, mmap.MAP_PRIVATE))
 
-    def adapt(self, step_seconds: float) -> None:
+    def adapt(self, step_seconds: float, steps_max: int) -> None:
         if step_seconds < FAST_SECONDS:
-            self.window = min(STEPS_MAX, 2 * self.window)
+            self.window = min(steps_max, 2 * self.window)
         elif step_seconds > SLOW_SECONDS:
             self.window = max(STEPS_MIN, self.window // 2)
 
@@ -91,6 +91,7 @@ class ExtentReader:
         self._threads: Workers[Download] = Workers("bulk-ranges", ALL_STEPS_MAX, _perform)
         self._shared: dict[Digest, _Shared] = {}
         self._streams: list[Ahead] = []  # the steps of each request that have a buffer
+        self._widening = Widening(STEPS_MAX, WIDE_REQUESTS_MAX)  # of all downloads together
 
     async def read(self, extents: Sequence[Extent]) -> bytes:
         async with aclosing(self.stream(extents)) as blocks:
@@ -124,6 +125,8 @@ class ExtentReader:
                     stream.buffers.append(buffer)
         finally:
             self._streams = [each for each in self._streams if each is not ahead]
+            if not self._streams:
+                self._widening.reset()
             for task, _ in ahead:
                 task.cancel()
             stream.reads.close()
@@ -146,7 +149,7 @@ class ExtentReader:
         if not self._for_downloads:
             return ALL_STEPS_MAX
         is_near = stream.fill is None and stream.reads.streams_wanted() <= NEAR_CONNECTIONS
-        return NEAR_STEPS if is_near else STEPS_MAX
+        return NEAR_STEPS if is_near else self._widening.limit
 
     def _holder_reads(self) -> HolderReads:
         reads = self._agent.transfers.holder_reads(self._lists)
@@ -156,7 +159,7 @@ class ExtentReader:
     async def _timed_step(self, stream: _Stream, step: Step, buffer: memoryview) -> Block:
         began = time.monotonic()
         content = await self._step(stream, step, buffer)
-        stream.adapt(time.monotonic() - began)
+        stream.adapt(time.monotonic() - began, self._widening.limit)
         return content
 
     async def _step(self, stream: _Stream, step: Step, buffer: memoryview) -> Block:
@@ -191,7 +194,14 @@ class ExtentReader:
                     reads.close()
                 continue
             stream.has_progress = True
+            self._measure(reads, len(content))
             return content
+
+    def _measure(self, reads: HolderReads, count_bytes: int) -> None:
+        if reads.is_crowded:
+            self._widening.crowded(time.monotonic())
+        elif self._for_downloads and reads.is_far():
+            self._widening.moved(count_bytes, time.monotonic())
 
     def _stores(self, record: Record) -> dict[NodeId, StoreId]:
         """Return the live nodes that hold some content, with their stores, in this node's order of preference."""

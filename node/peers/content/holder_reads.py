@@ -24,6 +24,7 @@ from node.peers.content.range_reader import (
 )
 from node.peers.content.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, chunk_digest, root_digest
+from protocol.links.parallelism import FAR_MS
 from protocol.links.ranges import Span
 from protocol.values import DIGEST_BYTES, Digest, NodeId, Record, StoreId
 from storage.errors import WrongBytesError
@@ -80,6 +81,7 @@ class HolderReads:
         self._is_closed = False
         self._why = ""  # the last failure
         self.keeps_connections = False  # until `close`; the pool keeps too few for a long download
+        self.is_crowded = False  # a holder has closed a connection, because it has many
 
     def chunks(self, record: Record, holders: Collection[NodeId], span: Span) -> bytearray:
         """Download and verify whole chunks. Raises SourceFailedError when no holder is left."""
@@ -118,6 +120,11 @@ class HolderReads:
         """Return how many connections fill the longest link to the holders that were asked so far."""
         with self._lock:
             return max(map(self._connections.streams_to, self._holders), default=0)
+
+    def is_far(self) -> bool:
+        """Return whether the link to any holder that was asked so far is long."""
+        with self._lock:
+            return any(self._connections.round_trips.ms_to(node) >= FAR_MS for node in self._holders)
 
     def drop_dead(self, is_alive: Callable[[NodeId], bool]) -> None:
         """Abort the requests to holders that are down. A machine that loses power does not close its connections."""
@@ -181,6 +188,7 @@ class HolderReads:
     def _keep(self, connection: Connection, job: Job) -> None:
         """Keep a connection for this reader's next request, or return it to the pool."""
         with self._lock:
+            self.is_crowded |= connection.closes
             if self.keeps_connections and not self._is_closed:
                 connection.reused = True
                 self._holders[connection.peer].idle.append(connection)

@@ -11,11 +11,20 @@ from itertools import zip_longest
 
 from node.peers.content.progress import Meter, Progress
 from protocol.chunks import CHUNK_BYTES, chunk_count
+from protocol.errors import Code, SporeError
 from protocol.events import Arrived
-from protocol.links.parallelism import CONNECTIONS_MAX
+from protocol.links.parallelism import CONNECTIONS_MAX, WIDE_CONNECTIONS_MAX
 from protocol.values import ChunkRange, Digest, NodeId, OfferItem, Record
 
 EXPECTED_MAX = 256  # the core accepts 64 at once; abandoned ones may remain until `forget`
+SIDES_MAX = 48  # side connections of all uploads; the listener has as many threads beside those for other requests
+WIDE_SIDES_MAX = WIDE_CONNECTIONS_MAX - 1  # an upload exceeds `CONNECTIONS_MAX` only within these, and leaves the rest
+
+
+class NoSpareConnectionError(SporeError):
+    """This node receives as many side connections as it allows."""
+
+    code = Code.AGENT_BUSY
 
 
 @dataclass(slots=True)
@@ -47,7 +56,7 @@ class Expected:
     meter: Meter
     abort: Callable[[], None] | None = None
     main: Expected | None = None  # set for a side connection, whose own results are not reported
-    sides: list[Expected] = field(default_factory=list)  # every side connection so far; guarded by the inbox's lock
+    sides: list[Expected] = field(default_factory=list)  # the open side connections; guarded by the inbox's lock
     complete: list[Record] = field(default_factory=list)
     failed: list[tuple[Record, str]] = field(default_factory=list)
 
@@ -70,6 +79,7 @@ class Inbox:
         self._lock = threading.Lock()
         self._waiting: dict[tuple[NodeId, int], Expected] = {}
         self._running: dict[tuple[NodeId, int], Expected] = {}
+        self.side_count = 0  # open side connections
 
     def expect(
         self, peer: NodeId, transfer: int, parcels: Sequence[OfferItem], missing: Sequence[tuple[ChunkRange, ...]] = ()
@@ -110,14 +120,21 @@ class Inbox:
             return expected
 
     def claim_side(self, peer: NodeId, transfer: int, abort: Callable[[], None]) -> Expected | None:
-        """Admit a side connection to a running upload of one artifact, or return None. The caller must `finish` it."""
+        """Admit a side connection to a running upload of one artifact, or return None. The caller must `finish` it.
+
+        Raises NoSpareConnectionError.
+        """
         with self._lock:
             main = self._running.get((peer, transfer))
-            if main is None or len(main.items) != 1 or len(main.sides) + 1 >= CONNECTIONS_MAX:
+            if main is None or len(main.items) != 1:
                 return None
+            is_wide = len(main.sides) + 1 >= CONNECTIONS_MAX
+            if self.side_count >= (WIDE_SIDES_MAX if is_wide else SIDES_MAX):
+                raise NoSpareConnectionError("this node has no connection to spare")
             items = {digest: replace(item) for digest, item in main.items.items() if not (item.staged or item.settled)}
             side = Expected(peer, transfer, items, main.meter, abort, main)
             main.sides.append(side)
+            self.side_count += 1
             return side
 
     def _abort_sides(self, main: Expected) -> None:
@@ -131,7 +148,9 @@ class Inbox:
         if expected.main is not None:
             expected.meter.leave()
             with self._lock:
-                expected.abort = None  # its connection may now carry another request
+                # Its connection may now carry another request, so it must not be aborted.
+                expected.main.sides = [side for side in expected.main.sides if side is not expected]
+                self.side_count -= 1
             return
         with self._lock:
             self._running.pop((expected.peer, expected.transfer), None)

@@ -33,7 +33,7 @@ from protocol.values import ChunkRange, NodeId, Record
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError
 
-THREADS = 24  # two swarms at full speed (ASKS_MAX in protocol/transfers/swarm.py); each thread holds 1 MiB
+THREADS = 24  # two swarms (ASKS_MAX in protocol/transfers/swarm.py) or a widened one; each thread holds 1 MiB
 HEADING_SECONDS = 5.0  # wait for another source to deliver the listing; without it, moved files are downloaded again
 
 

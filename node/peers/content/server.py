@@ -44,7 +44,7 @@ from node.peers.content.http1 import (
     read_head,
     response_head,
 )
-from node.peers.content.inbox import Expected, Inbox
+from node.peers.content.inbox import Expected, Inbox, NoSpareConnectionError
 from node.peers.content.possession import Possession
 from node.peers.content.range_reader import buffer_for, span_of
 from node.peers.content.receiver import Receiver, WrongBytesHook
@@ -69,8 +69,7 @@ from storage.blobstore.direct_writes import chunk_buffer
 from storage.errors import StoreError
 
 CONNECTIONS_MAX = 128  # each has a thread and a 1 MiB send buffer; the core admits 64 uploads at once
-KEPT_MAX = 32  # above this (half the listener's limit), each connection closes after its payload
-SIDES_UNTIL = 24  # side connections are accepted up to this many connections, so that they never crowd out others
+KEPT_MAX = 32  # above this, not counting side connections, each connection closes after its payload
 FAILURES_LISTED_MAX = 1_000  # failures listed in a response: the number of items in one offer
 
 _BLOB = re.compile(r"/v1/blob/([0-9a-f]{64})")
@@ -179,11 +178,7 @@ class BulkServer:
     def keeps(self) -> bool:
         """Return whether a connection may stay open for another request."""
         with self._changed:
-            return not self._stopping and len(self._streams) <= KEPT_MAX
-
-    def has_spare_connections(self) -> bool:
-        with self._changed:
-            return len(self._streams) <= SIDES_UNTIL
+            return not self._stopping and len(self._streams) - self.inbox.side_count <= KEPT_MAX
 
     def report(self, level: str, event: LogEvent, message: str) -> None:
         self.hooks.on_report(Report(level, event, message))
@@ -406,10 +401,11 @@ class _Connection:
         waits = head.headers.get("expect", "").lower() == "100-continue"
         if head.headers.get("transfer-encoding", "").lower() != "chunked":
             return self._refuse(411, "an upload must use chunked transfer coding", keep=False)
-        if is_side and not self._server.has_spare_connections():
-            return self._refuse(503, "this node has no connection to spare", keep=False)
         claim = self._server.inbox.claim_side if is_side else self._server.inbox.claim
-        expected = claim(self._stream.peer, transfer, self._stream.abort)
+        try:
+            expected = claim(self._stream.peer, transfer, self._stream.abort)
+        except NoSpareConnectionError as error:
+            return self._refuse(503, str(error), keep=False)
         if expected is None:
             message = f"transfer {transfer} is not expected from {self._stream.peer}"
             return self._refuse(409, message, keep=keep and waits)
@@ -428,7 +424,7 @@ class _Connection:
             if waits:
                 self._stream.send(response_head(100, {}))
             self._stream.flow()
-            self._stream.may_be_silent = lambda: any(side.abort for side in expected.sides)
+            self._stream.may_be_silent = lambda: bool(expected.sides)
             receiver.receive()
             why = f"{self._stream.peer} ended its upload without sending this artifact"
             return True

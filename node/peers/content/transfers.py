@@ -17,7 +17,7 @@ from node.peers.content.client import Connection, Connections, HandshakeError, J
 from node.peers.content.compression import Compressor
 from node.peers.content.holder_reads import ChunkLists, HolderReads
 from node.peers.content.inbox import asked_bytes
-from node.peers.content.parallel_upload import SharedChunks
+from node.peers.content.parallel_upload import EXTRA_MAX, SharedChunks
 from node.peers.content.progress import LOGGED_BYTES_MIN, Meter, Progress
 from node.peers.content.puller import OnEnded, Puller
 from node.peers.content.remote_ranges import RemoteReader
@@ -94,6 +94,7 @@ class Transfers:
         self._tasks: set[_Task] = set()  # bounded by the core, which runs a few transfers per peer
         self._workers = Workers("bulk-transfer", threads, self._perform)
         self._express = Workers("bulk-transfer", threads, self._perform)  # so that large files delay no small ones
+        self._extra_connections = threading.Semaphore(EXTRA_MAX)
 
     def upload(self, effect: Upload) -> None:
         """Start an upload and return at once."""
@@ -249,17 +250,19 @@ class Transfers:
 
     def _shared_chunks(self, task: _Task, effect: Upload) -> SharedChunks:
         round_trip_ms = self._connections.round_trips.ms_to(effect.peer)
-        limit = self._throttle.limit_to(effect.peer)
-        return SharedChunks(wanted_chunks(effect.parcels[0]), round_trip_ms, limit, partial(self._side, task, effect))
+        rate_limit = partial(self._throttle.limit_to, effect.peer)
+        indexes = wanted_chunks(effect.parcels[0])
+        send_side = partial(self._side, task, effect)
+        return SharedChunks(indexes, round_trip_ms, rate_limit, self._extra_connections, send_side)
 
-    def _side(self, task: _Task, effect: Upload, shared: SharedChunks) -> None:
+    def _side(self, task: _Task, effect: Upload, shared: SharedChunks, number: int) -> None:
         """Send chunks over one more connection. If it cannot be opened or is refused, the others carry its share."""
         try:
             with suppress(StreamBrokenError), self._connections.using(effect.peer, task.job) as connection:
                 begin_push(connection, effect.transfer, is_side=True)
-                with shared.sending() as is_needed:
+                with shared.sending(number) as is_needed:
                     items = effect.parcels if is_needed else ()
-                    self._uploader(task, effect, connection).send(items, lambda _: shared.taken())
+                    self._uploader(task, effect, connection).send(items, lambda _: shared.taken(number))
                     end_push(connection)
         finally:
             task.meter.leave()

@@ -17,10 +17,10 @@ class ConnectionLimits:
     open_per_address_max: int = 256  # nodes behind one NAT, and all agents of a demo, share an address
     unproven_max: int = 256  # unfinished handshakes, so that unauthenticated clients cannot take every slot
     unproven_per_address_max: int = 64  # one client must not take all of those; 64 handshakes cost 0.2 s of CPU
-    bulk_threads_max: int = 64  # each is a thread with 1 MiB buffers: 64 MiB in all
+    bulk_threads_max: int = 112  # each is a thread with 1 MiB buffers; up to 48 are side connections of uploads
     # One client that stalls its handshakes must not occupy every thread. Up to 32 connections may be idle, and they
-    # must not block the nodes that share their address.
-    bulk_per_address_max: int = 48
+    # and the side connections must not block the nodes that share their address.
+    bulk_per_address_max: int = 96
     hello_seconds: float = 10.0  # a hello is one packet; this allows two retransmissions on a bad link
     handshake_seconds: float = 10.0  # two round trips and 5 ms of CPU, on a machine that may be busy training
 

@@ -178,6 +178,18 @@ def test_a_link_of_1_gbit_and_150_ms_is_filled_despite_small_tcp_windows(nodes: 
     assert world.sent[SOURCE] <= 1.1 * world.size
 
 
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_download_gets_more_requests_if_each_connection_is_limited(nodes: int) -> None:
+    def seconds(may_widen: bool) -> int:
+        uplinks = dict.fromkeys([SOURCE, "n000", "n001"], 10 * UPLINK)
+        world = World(nodes, 4 << 30, 2, "elsewhere", uplinks, round_trip_ms=50, window_bytes=MIB // 2)
+        for swarm in world.swarms.values():
+            swarm.may_widen = may_widen
+        return max(world.run().done.values()) // 1000
+
+    assert seconds(may_widen=True) < 0.7 * seconds(may_widen=False)
+
+
 # --- a push is a swarm of two ---
 
 

@@ -7,14 +7,20 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from node.peers.content import server, tls_socket, uploader
+from node.peers.content import inbox, tls_socket, uploader
 from node.peers.content.client import Job
 from node.peers.content.round_trips import RoundTrips
 from node.peers.content.store import read_checked
 from node.peers.content.stream import StreamBrokenError
 from node.peers.content.uploader import UploadRejectedError, begin_push
 from protocol.effects import Pull
-from protocol.links.parallelism import CONNECTIONS_MAX, FAR_CONNECTIONS, NEAR_CONNECTIONS, connections_for
+from protocol.links.parallelism import (
+    CONNECTIONS_MAX,
+    FAR_CONNECTIONS,
+    NEAR_CONNECTIONS,
+    WIDE_CONNECTIONS_MAX,
+    connections_for,
+)
 from protocol.values import ChunkRange, Record
 from storage.blobstore.blobs import Blob
 from tests.support.components.bulk_world import (
@@ -117,7 +123,7 @@ def test_one_connection_carries_the_upload_if_more_are_refused_or_useless(
 ) -> None:
     reads.together.set()
     if why == "busy receiver":
-        monkeypatch.setattr(server, "SIDES_UNTIL", 0)
+        monkeypatch.setattr(inbox, "SIDES_MAX", 0)
     else:
         monkeypatch.setattr(a.throttle, "limit_to", lambda peer: 3 * MIB)
     push(a, b, 1, parcels([record]))
@@ -146,8 +152,8 @@ def test_side_connections_need_a_running_upload_of_their_own_node_and_end_with_i
     main = Pusher(a, b, 1).begin()
     with pytest.raises(UploadRejectedError):
         side(world.node("c"))
-    sides = [side(a) for _ in range(CONNECTIONS_MAX - 1)]
-    with pytest.raises(UploadRejectedError):
+    sides = [side(a) for _ in range(WIDE_CONNECTIONS_MAX - 1)]
+    with pytest.raises(StreamBrokenError, match="no connection to spare"):
         side(a)
     main.close()
     for pusher in sides:
