@@ -62,6 +62,7 @@ class Scene:
     def report(self, what: str, seconds: float) -> None:
         minimum = self.size / self.shape.link_rate
         print(f"{what}: {seconds:.1f} s, {seconds / minimum:.2f} times the minimum of {minimum:.1f} s", flush=True)
+        print(f"    the proxies, so far: {time.process_time():.1f} CPU s")
         for name in self.fleet.running_names():
             process = self.fleet.nodes[name].process
             assert process is not None

@@ -13,7 +13,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.links.parallelism import FAR_CONNECTIONS, WIDE_REQUESTS_MAX
 from protocol.links.ranges import STEP_BYTES, Extent
 
-SIZE = 200 * STEP_BYTES
+SIZE = 120 * STEP_BYTES
 STEP_SECONDS = 0.4  # on each connection, however many there are
 
 
