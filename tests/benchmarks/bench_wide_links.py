@@ -8,7 +8,7 @@ Every host that accepts connections is behind a proxy (`tests.support.servers.lo
 
 The minimum is the file's size divided by the rate of a link. The rows alternate, each with new bytes and new agents.
 The agents have no bandwidth limit, because the default of 20 MB/s would bound every figure except the save at the end
-of a run. `--default-limits` shows that.
+of a run.
 """
 
 import argparse
@@ -87,9 +87,7 @@ def scene_of(members: list[str], options: argparse.Namespace) -> Iterator[Scene]
             port, hidden_port = free_ports(2)
             links[name] = stack.enter_context(long_link(port, hidden_port, shape))
             hosts[name] = {"provider": name, "address": f"127.0.0.1:{port}", "listen": f"127.0.0.1:{hidden_port}"}
-        routing: dict[str, object] = {"min_copies": max(1, len(members) - 1)}
-        if options.default_limits:
-            routing["bandwidth_limit"] = None
+        routing = {"min_copies": max(1, len(members) - 1), "bandwidth_limit": options.limit}
         fleet = stack.enter_context(LocalFleet(base / "fleet", hosts, routing))
         fleet.start()
         fleet.until(fleet.meshed, "the agents are connected")
@@ -138,7 +136,9 @@ def main() -> None:
     parser.add_argument("--round-trip", type=int, default=50, metavar="MS")
     parser.add_argument("--connection", type=float, default=10, metavar="MB/S", help="the rate of one connection")
     parser.add_argument("--link", type=float, default=250, metavar="MB/S", help="the rate of all connections of a host")
-    parser.add_argument("--default-limits", action="store_true")
+    parser.add_argument(
+        "--limit", default="none", metavar="RATE", help="every agent's bandwidth limit, such as '20 MB/s'"
+    )
     parser.add_argument("--rounds", type=int, default=1)
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the agents are stopped
