@@ -22,6 +22,7 @@ from node.backup.sending import BucketIo
 from node.backup.streams.copier import StreamCopier
 from node.backup.streams.live import BucketStreams
 from node.backup.survey import BucketSurvey
+from node.backup.unfinished import UploadCleaner
 from node.backup.uploaders import PUBLISH_SECONDS, UploaderSet, eligible_nodes
 from node.backup.verified_cache import LAST, VerifiedCache
 from node.base.host.unix_time import unix_seconds
@@ -106,6 +107,7 @@ class Uploads:
             persist(self.availability.probe, self.sending, self._on_usable),
             persist(self._scan_manifest),
             persist(self.streams.run),
+            persist(UploadCleaner(self, self.has, self._is_surveyor).run),
         ]
         if self.live:
             tasks.append(persist(self._tick))

@@ -1,11 +1,13 @@
 """The interface of every object store: stat, list, read, conditional write and multipart upload."""
 
 import base64
+import math
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import quote, unquote
 
@@ -25,6 +27,7 @@ from node.objectstore.values import (
     RequestControl,
     Source,
 )
+from protocol.retention.unfinished_uploads import UploadState
 
 if TYPE_CHECKING:
     from node.objectstore.transport import Transport
@@ -60,6 +63,19 @@ class Unfinished:
     upload: str
     key: str
 
+    @property
+    def begun_seconds(self) -> float:
+        return seconds_in(self.begun)
+
+
+@dataclass(frozen=True, slots=True)
+class Interrupted:
+    """A multipart upload that this process has stopped sending."""
+
+    key: str
+    version: str
+    at: float  # monotonic time
+
 
 class TooManyPartsError(BucketError):
     """The store allows fewer parts than the plan has."""
@@ -84,6 +100,7 @@ class Bucket(ABC):
         self._transport = transport
         self._anonymous = anonymous
         self._session = Session(self, self.control)
+        self.interrupted: dict[str, Interrupted] = {}  # by upload ID; a resumed upload is removed
 
     def __enter__(self) -> Self:
         return self
@@ -302,6 +319,13 @@ class Bucket(ABC):
         """Return unfinished uploads under a prefix, oldest first, or None if they cannot be listed."""
         return []
 
+    def upload_state(self, upload: Unfinished) -> UploadState | None:
+        """Return whose an unfinished upload is and how long it was idle, or None if its parts cannot be listed."""
+        return None
+
+    def abort_upload(self, key: str, upload: str) -> None:  # noqa: B027
+        """Abort an unfinished upload, if the store and the credentials allow that."""
+
     def drop_uploads(self, key: str) -> None:  # noqa: B027
         """Abort spore's unfinished uploads to this key, if the store keeps them after a commit."""
 
@@ -368,6 +392,14 @@ def _has_size(headers: Mapping[str, str]) -> bool:
     return "x-goog-stored-content-length" in headers or (
         headers.get("content-length", "").isdecimal() and not etag_of(headers).startswith("W/")
     )
+
+
+def seconds_in(date: str) -> float:
+    """Convert an ISO 8601 date to Unix time. An invalid one is later than all others."""
+    try:
+        return datetime.fromisoformat(date).timestamp()
+    except ValueError:
+        return math.inf
 
 
 def etag_of(headers: Mapping[str, str]) -> str:

@@ -33,8 +33,9 @@ from node.objectstore.bucket import (
     Unfinished,
     body_headers,
     etag_of,
+    seconds_in,
 )
-from node.objectstore.session import Body, Request
+from node.objectstore.session import Body, Request, seconds_of
 from node.objectstore.values import (
     BucketDeniedError,
     BucketError,
@@ -46,6 +47,8 @@ from node.objectstore.values import (
     UnsupportedRequestError,
     UploadDiscardedError,
 )
+from node.reader.backups.layout import PARTS, STREAMS
+from protocol.retention.unfinished_uploads import UploadState
 
 LABEL_SIZES = (77, 78)  # of the part with the label: the second if the real last part has the first size
 EXTRA_PARTS = (10_000, 9_999, 9_998, 9_997)
@@ -55,6 +58,8 @@ UPLOAD_PAGES_MAX = 10  # of 1,000 unfinished uploads each; a later one is not re
 ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
 TIERING_SECONDS = 90 * 86_400  # Intelligent-Tiering may archive an object of this age, and a listing does not show it
 MARKERS = ("ContinuationToken", "KeyMarker", "UploadIdMarker", "VersionIdMarker", "PartNumberMarker")
+# Only spore writes such a key, so an upload to it needs no label. A lost response may leave one without any part.
+_STREAM_PART = re.compile(rf"(^|/){re.escape(STREAMS)}[^/]+/{PARTS}[0-9a-f]+$")
 _MD5 = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
 
 
@@ -210,7 +215,7 @@ class S3(Bucket):
             is_opaque = not self._put_label(key, upload, len(plan.ranges), _label_part(plan))
         except BucketError as error:
             if error.status:  # rejected: no later attempt would find this upload
-                self._abort(key, upload)
+                self.abort_upload(key, upload)
             if error.status in (400, 416) and len(plan.ranges) > COMMON_PARTS_MAX:
                 raise TooManyPartsError(str(error)) from None
             raise
@@ -253,20 +258,31 @@ class S3(Bucket):
             return _etag_in(self._write(request, replaces, send))
         except BucketError as error:
             if error.store_code == "ConditionalRequestConflict":  # the upload must be restarted
-                self._abort(key, upload)
+                self.abort_upload(key, upload)
             if error.store_code not in ("InvalidPart", "InvalidPartOrder"):
                 raise
             with suppress(UnsupportedRequestError, BucketDeniedError):
                 if EXTRA_PARTS[0] in self.parts(key, upload):
                     self.takes_extra_parts = False
-            self._abort(key, upload)
+            self.abort_upload(key, upload)
             raise UploadDiscardedError(str(error)) from None
 
     def drop_uploads(self, key: str) -> None:
-        for upload, parts in self._uploads_to(key):
-            number, last = max(parts.items(), key=lambda pair: pair[0], default=(0, Part(0, "")))
-            if last.size in LABEL_SIZES or (number == EXTRA_PARTS[0] and last.size <= PADDING_BYTES_MAX + LABEL_BYTES):
-                self._abort(key, upload)
+        for each in self.unfinished(key) or ():
+            if each.key == key and (state := self.upload_state(each)) and state.is_ours:
+                self.abort_upload(key, each.upload)
+
+    def upload_state(self, upload: Unfinished) -> UploadState | None:
+        try:
+            pages = list(self._pages(upload.key, "list_parts", UploadId=upload.upload))
+        except ObjectMissingError, BucketDeniedError, UnsupportedRequestError:
+            return None
+        rows = [row for page in pages for row in page.get("Parts", ())]
+        number, size = max(((row["PartNumber"], row["Size"]) for row in rows), default=(0, 0))
+        has_label = size in LABEL_SIZES or (number == EXTRA_PARTS[0] and size <= PADDING_BYTES_MAX + LABEL_BYTES)
+        active_at = max((seconds_in(row.get("LastModified", "")) for row in rows), default=upload.begun_seconds)
+        now = seconds_of(pages[0]["ResponseMetadata"]["HTTPHeaders"].get("date", ""))
+        return UploadState(has_label or bool(_STREAM_PART.search(upload.key)), now - active_at)
 
     def unfinished(self, prefix: str) -> list[Unfinished] | None:
         found: list[Unfinished] = []
@@ -290,7 +306,7 @@ class S3(Bucket):
                 with suppress(ObjectMissingError, BucketDeniedError, UnsupportedRequestError):
                     yield each.upload, self.parts(key, each.upload)
 
-    def _abort(self, key: str, upload: str) -> None:
+    def abort_upload(self, key: str, upload: str) -> None:
         with suppress(ObjectMissingError, BucketDeniedError, UnsupportedRequestError):
             self._call(Request("DELETE", key), "abort_multipart_upload", UploadId=upload)
 

@@ -7,11 +7,12 @@ If a store rejects the number of parts, the object is cut into 1,000 larger ones
 
 import hashlib
 import json
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from node.objectstore.bucket import COMMON_PARTS_MAX, LABEL_BYTES, Bucket, Part, Plan, TooManyPartsError
+from node.objectstore.bucket import COMMON_PARTS_MAX, LABEL_BYTES, Bucket, Interrupted, Part, Plan, TooManyPartsError
 from node.objectstore.session import Body
 from node.objectstore.values import (
     BucketDeniedError,
@@ -80,6 +81,8 @@ def upload(
         return _in_parts(parted, replaces)
     except UploadDiscardedError:
         return _in_parts(parted, replaces)
+    finally:
+        parted.leave()
 
 
 def _in_parts(parted: MultipartUpload, replaces: Replaces) -> Info:
@@ -144,8 +147,14 @@ class MultipartUpload:
         self._id, self._parts = "", {}
         if found := self._bucket.find_upload(self._key, self._plans):
             self._id, self._plans = found[0], [found[1]]
+            self._bucket.interrupted.pop(self._id, None)
             self.refresh_parts()
         return bool(self._id)
+
+    def leave(self) -> None:
+        """Stop sending. The bucket remembers an upload that was not completed, so that an agent can abort it later."""
+        if self._id:
+            self._bucket.interrupted[self._id] = Interrupted(self._key, self._metadata[VERSION], time.monotonic())
 
     def begin(self) -> None:
         try:
@@ -194,6 +203,7 @@ class MultipartUpload:
             self._source.check()
             self._bucket.require(self._key, replaces)  # GCS lacks the condition here, and other stores ignore it
             etag = self._bucket.complete(self._key, self._id, parts, replaces, self._metadata)
+            self._id = ""
         except RequestAbortedError, BucketUnavailableError:
             raise
         except BucketError:

@@ -4,6 +4,7 @@ import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import chain, islice
 
 from node.copying.bucket_jobs import upload_dir
@@ -17,10 +18,12 @@ from node.copying.mirror.endpoint.access import READ, WRITE, Access
 from node.copying.mirror.endpoint.disk import sync_all
 from node.copying.mirror.endpoint.drive_cache import flush_drive
 from node.copying.mirror.endpoint.spellings import SAME_NAME
+from node.objectstore.abandoned import abort_abandoned
 from node.objectstore.backup_keys import version_in
 from node.objectstore.bucket import Bucket
 from node.objectstore.locations import NEWER, OWN_FOLDER
-from node.objectstore.values import BucketDeniedError, Info
+from node.objectstore.uploads import WHOLE_BYTES_MAX
+from node.objectstore.values import BucketDeniedError, BucketError, Info
 from protocol.errors import Code, code_of
 from storage.portable.descriptors import open_descriptor
 
@@ -38,6 +41,7 @@ class Direction(ABC):
     def __init__(self, order: TransferJob, bucket: Bucket) -> None:
         self.order, self.bucket = order, bucket
         self._match = re.compile(order.match).search
+        self._has_large_file = False
         self._only = frozenset(order.only)
         self._only_below = tuple(name for name in order.only if name.endswith("/"))
 
@@ -48,6 +52,7 @@ class Direction(ABC):
             is_folder = entry.name.endswith("/") and entry.info is None
             named = named or (is_folder and any(name.startswith(entry.name) for name in self._only))
             if named and (is_folder or self._match(entry.name)):
+                self._has_large_file |= entry.size > WHOLE_BYTES_MAX
                 yield entry
 
     def paired(self) -> Iterator[Entry]:
@@ -61,8 +66,11 @@ class Direction(ABC):
     def open(self, entry: Entry) -> FileCopy | None:
         """Prepare to copy one file. Return None in a dry run if the destination's directory does not exist."""
 
-    def settle(self) -> None:  # noqa: B027 - only downloads have anything to do
-        """Make the copied files durable."""
+    def settle(self) -> None:
+        """End a pass. An upload of large files aborts the uploads that earlier transfers have abandoned."""
+        if self._has_large_file and not self.order.dry:
+            with suppress(BucketError):  # the files are stored
+                abort_abandoned(self.bucket, self.bucket.location.folder)
 
     def close(self) -> None:  # noqa: B027 - only downloads have anything to do
         """Delete the directories that only the running transfer needed."""
@@ -210,6 +218,7 @@ class ToFolder(Direction):
         return Download(self.bucket, entry.info, target, self.order.overwrite, self.assembles_beside)
 
     def settle(self) -> None:
+        """Make the copied files durable."""
         if not self.order.dry:
             with open_descriptor(self._root, os.O_RDONLY) as descriptor:
                 sync_all(descriptor)  # syncs the names; each file's content was synced before it was linked

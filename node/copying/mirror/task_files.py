@@ -15,7 +15,7 @@ from node.config import foreign_documents
 from node.copying.mirror.endpoint.channel import reason
 from node.copying.mirror.errors import MirrorError
 from node.copying.mirror.plans import Plan, local_path, source_path
-from node.objectstore.locations import is_url, read_location
+from node.objectstore.locations import DIRECTORY_BUCKETS, is_url, read_location
 from protocol import shell
 from protocol.errors import Code, SporeError
 
@@ -260,8 +260,10 @@ def _is_read_only(entry: dict[str, Any], where: str) -> bool:
 def _bucket_url(source: str) -> str:
     try:
         return str(read_location(source))
-    except ValueError:
+    except ValueError as error:
         if unknown := _VARIABLE.search(source):
             raise _unset(unknown["name"]) from None
+        if source.partition("://")[2].partition("/")[0].endswith(DIRECTORY_BUCKETS):
+            raise UnsupportedMountError(str(error)) from None
         remedy = "if the store speaks S3, write s3://BUCKET/PREFIX and set AWS_ENDPOINT_URL, or else download it first"
         raise UnsupportedMountError(f"its source is not a bucket on S3, GCS or Azure; {remedy}") from None
