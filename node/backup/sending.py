@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from node.context.context import AgentContext
 
 RETRY_SECONDS = 5.0  # retrying an unresponsive store; then another node takes over, and uploaded parts are kept
-THREADS_MAX = 64  # more than the workers of `node.backup.uploads` and the passes of streams; created on demand
+THREADS_MAX = 512  # created on demand; each file in progress takes one, and each pass has up to 64 files
 
 
 class BucketIo:

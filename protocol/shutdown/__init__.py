@@ -2,6 +2,7 @@
 
 `drain` replicates everything elsewhere before a planned stop. `sequence` handles flushes, preemption notices and the
 final flush, which `evacuation` schedules against a deadline. In every flush, `first_copies` pauses the transfers that
-would delay a first copy. For `spore safe`, `audits` runs each `audit`, which asks other holders through `confirmations`
-and `bulk_checks`. It also runs the `holder_check` of `spore wait`.
+would delay a first copy, and `save_choice` says which save is uploaded first. For `spore safe`, `audits` runs each
+`audit`, which asks other holders through `confirmations` and `bulk_checks`. It also runs the `holder_check` of
+`spore wait`.
 """

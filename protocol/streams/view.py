@@ -83,6 +83,7 @@ class StreamView:
         self.trash = Trash(self.ctx)
         # for each epoch that this node writes, the number of the newest index passed to `note_durable`, or -1
         self.newest_durable: dict[str, int] = {}
+        self.early_parts: dict[str, frozenset[Digest]] = {}  # by stream; see `EpochWriter.keep_early`
 
     def is_up_to_date(self) -> bool:
         """Whether this node has no peers, or recently had all rows of the connected ones."""

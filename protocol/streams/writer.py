@@ -230,6 +230,17 @@ class EpochWriter:
         if epoch == self.epoch:
             self._unindexed = {added for added in sorted(self._unindexed) if added > number}
 
+    def keep_early(self, digests: frozenset[Digest]) -> bool:
+        """Keep these parts of an unfinished save across snapshots. Return whether `prune` can retire a former one.
+
+        Call it only while no snapshot is being built. A former one stays if a kept snapshot needs it.
+        """
+        released = self.view.early_parts.pop(self.stream, frozenset()) - digests
+        if digests:
+            self.view.early_parts[self.stream] = digests
+        self._unindexed.difference_update(self._numbers[digest] for digest in released if digest in self._numbers)
+        return bool(released)
+
     def has_written(self, index: Record) -> bool:
         """Whether a snapshot belongs to the epoch that this writer is writing."""
         return position_of(index.name).epoch == self.epoch
@@ -257,6 +268,8 @@ class EpochWriter:
         """
         self._leave_foreign_retirement()
         self._checked.clear()
+        if ended:
+            self.keep_early(frozenset())
         epochs = self.view.epochs(self.stream)
         own = epochs.get(self.epoch) or Epoch(self.epoch)
         continued = {e: n for e, n in pruning.ancestors(epochs, self._after).items() if e in epochs}
@@ -282,7 +295,7 @@ class EpochWriter:
         pruned = continued if durable < len(ours) else {}
         others = (epoch for epoch in epochs.values() if epoch.name != self.epoch)
         spared = {d for epoch in others for d in pruning.inherited_by(epoch, pruned.get(epoch.name, -1), kept)}
-        needed = self._needed_in(own, kept, spared)
+        needed = self._needed_in(own, kept, spared.union(self.view.early_parts.get(self.stream, ())))
         events = []
         if own.records:
             retirement = Retirement(self._next, needed, ended=ended, after=self._after)

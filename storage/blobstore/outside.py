@@ -25,7 +25,7 @@ from storage.blobstore.private import PrivateFiles
 from storage.blobstore.safe_paths import StatSignature
 from storage.blobstore.store import Store
 from storage.blobstore.volume_links import HeldFile, WatchedVolume
-from storage.errors import is_disk_full, storage_errors
+from storage.errors import FileChangingError, is_disk_full, storage_errors
 from storage.files import FileLayer
 
 SPARE_INODES = 64  # a copy leaves these for the files of the next save
@@ -40,6 +40,7 @@ class OutsideFile:
     stamp: StatSignature
     copy_max_bytes: int
     volume: WatchedVolume
+    may_move: bool = False  # its program may yet rename it, which would break a reference
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +74,7 @@ class OutsideSpool:
             or self._hold_on_volume(file, file.volume.parents)
             or self._copy_to_root(file, file.stamp.size)
             or self._hold_on_volume(file, file.volume.last_parents)
-            or self._point_to(file.path, self._hash(file), file.stamp)
+            or self._point_to_original(file)
         )
 
     def _hold_if_overwritten(self, file: OutsideFile) -> Accepted | None:
@@ -98,7 +99,7 @@ class OutsideSpool:
         except OSError as error:
             if not is_disk_full(error):
                 raise
-            return self._point_to(file.path, self._hash(file), file.stamp)  # MooseFS charges a link as much as a copy
+            return self._point_to_original(file)  # MooseFS charges a link as much as a copy
         return None if link is None else self.spool.refer(file.fd, str(file.path), file.stamp, link)
 
     def _hold_on_volume(self, file: OutsideFile, parents: tuple[Path, ...]) -> Accepted | None:
@@ -140,6 +141,11 @@ class OutsideSpool:
         with suppress(OSError):  # some read-only and FUSE file systems refuse; the receivers verify the content
             self.files.fsync(file.fd)
         return hashed
+
+    def _point_to_original(self, file: OutsideFile) -> Accepted:
+        if file.may_move:
+            raise FileChangingError(f"{file.path} can be neither linked nor copied, and may still be renamed")
+        return self._point_to(file.path, self._hash(file), file.stamp)
 
     def _point_to(self, target: Path, hashed: Hashed, stamp: StatSignature) -> Accepted:
         place = self.private.point_to(target, hashed.digest, stamp)

@@ -2,21 +2,30 @@
 
 import asyncio
 import errno
+import math
 import time
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from node.backup.backlog import within
 from node.backup.contents import NoBytesError, read_range, with_content
 from node.backup.streams import planning
 from node.backup.streams.archive import BUNDLE_BYTES_MAX, BUNDLED_BYTES_MAX, Inventory, StreamArchive
+from node.backup.streams.part_uploads import AbandonableSource, PartUploads, Upload, UploadAbandonedError
 from node.backup.streams.space import space_of
 from node.backup.streams.targets import SshTarget, Target
 from node.objectstore.values import BucketError, Source
 from node.reader.backups.layout import Snapshot, folder_of, part_key
+from protocol.chunks import CHUNK_BYTES
+from protocol.replication.save_parts import MINOR_RATIO
 from protocol.retention import backup_controls, backup_retention
 from protocol.retention.collector.buckets import BackupSpace
 from protocol.retention.erasure import is_erased
+from protocol.shutdown.save_choice import UnsentSave, first_save
+from protocol.streams import pruning
 from protocol.streams.save_order import series_name
 from protocol.values import Digest, Record, size_of_all
 from storage.errors import BlobChangedError
@@ -25,29 +34,36 @@ from storage.portable.batching import batches
 if TYPE_CHECKING:
     from node.context.context import AgentContext
 
-UPLOADS_AT_ONCE = 4
+READS_AT_ONCE = 4  # of the small parts of a bundle
 TAR_BYTES = 1024  # the header and the padding of a part in a bundle
 COMMIT_POLL_SECONDS = 0.02  # while pruning waits for a retirement or a hold to reach the disk
 DEFERRALS_MAX = 2  # a writer keeps the last few snapshots before a durable one until the next is durable
 SNAPSHOTS_MIN = 2  # per pass, before it ends for a newer one: the history advances although the writer never rests
+CHECK_SECONDS = 0.25  # between checks whether the running uploads should continue
+CHECK_FACTOR = 10  # a check reads all records of the stream, and takes at most a tenth of the event loop's time
+BRIEF_SECONDS = 0.1  # early uploads continue beside a snapshot that needs the link for no longer than this
 
 InThread = Callable[..., Awaitable[Any]]  # like `asyncio.to_thread`
 
 
 class StreamCopier:
-    """Copies one stream. Methods raise the target's errors and StoreError, and must not overlap each other."""
+    """Copies one stream. Methods raise the target's errors and StoreError. Only `send_early` may overlap another."""
 
     def __init__(self, context: AgentContext, stream: str, target: Target, in_thread: InThread) -> None:
         self._context, self._view, self._in_thread = context, context.core.streams, in_thread
         self.stream, self.archive = stream, StreamArchive(target, folder_of(stream))
         self.files = self.size_bytes = 0  # the snapshots and the bytes that were uploaded
         self.deferred: dict[Record, int] = {}  # the indexes that the last upload has left out, and how often
+        self.parts = PartUploads(target, self._send)
+        self._storing: Record | None = None  # the index of the snapshot that is being uploaded
         self._uploaded: set[str] = set()  # parts that no document lists yet
         self._unread: list[Record] = []  # the indexes whose content the last upload could not read
         self._cleared = False  # the checkpoints that this one replaces were deleted
 
     async def survey(self) -> Inventory:
+        ended = self.parts.ended()
         inventory: Inventory = await self._in_thread(self.archive.survey)
+        self.parts.forget(ended)
         return inventory
 
     async def upload(self, stored: Callable[[], None] = lambda: None, may_defer: bool = False) -> bool:
@@ -57,23 +73,38 @@ class StreamCopier:
         `may_defer`, one that differs only in logs from a newer one waits for a later call. Most are retired by then.
         """
         await self._store_controls()
-        epochs, done = self._view.epochs(self.stream), 0
         self._unread = []
+        choosing = asyncio.create_task(self._keep_choosing())
+        try:
+            while True:
+                with suppress(UploadAbandonedError):
+                    return await self._upload_lacking(stored, may_defer)
+        finally:
+            choosing.cancel()
+            self._storing = None
+            self.parts.allow_only(None)
+
+    async def _upload_lacking(self, stored: Callable[[], None], may_defer: bool) -> bool:
+        """Raises UploadAbandonedError if another snapshot must go first."""
+        epochs, done = self._view.epochs(self.stream), 0
         deferred_before, self.deferred = self.deferred, {}
         states: set[Hashable] = set()
         # A retirement from during the upload may cover the snapshot itself, and a restore would then skip it.
         retirements = planning.retirements_of(self._view, self.stream, epochs)
         known = {index.key for epoch in epochs.values() for index in epoch.indexes.values()}
-        for records in planning.lacking(epochs, self.archive.inventory, self._is_reachable):
+        first = self._choose()
+        lacking = planning.lacking(epochs, self.archive.inventory, self._is_reachable)
+        for records in sorted(lacking, key=lambda records: records[-1] != first) if first else lacking:
             if done >= SNAPSHOTS_MIN and any(index.key not in known for index in self._view.snapshots(self.stream)[:1]):
                 return False
-            if not self._is_wanted(records[-1]):
+            if records[-1] in self._unread or not self._is_wanted(records[-1]):
                 continue
             state = planning.state_of(records[-1])
             deferrals = deferred_before.get(records[-1], 0)
             if may_defer and state in states and deferrals < DEFERRALS_MAX:
                 self.deferred[records[-1]] = deferrals + 1
                 continue
+            self._storing = records[-1]
             try:
                 bundles = await self.store(records)
             except NoBytesError, BlobChangedError:
@@ -86,7 +117,89 @@ class StreamCopier:
             self.files, done = self.files + 1, done + 1
             states.add(state)
             stored()
+            self._choose()
         return not self._unread
+
+    def _lacking(self, epochs: backup_retention.Epochs) -> list[list[Record]]:
+        """Return the records of the snapshots that `upload` would store, newest first."""
+        lacking = planning.lacking(epochs, self.archive.inventory, self._is_reachable)
+        return [records for records in lacking if records[-1] not in self._unread and self._is_wanted(records[-1])]
+
+    def _left_bytes(self, records: Iterable[Record]) -> int:
+        inventory = self.archive.inventory
+        return sum(self.parts.left_bytes(record) for record in records if not inventory.locate_readable(record))
+
+    async def _keep_choosing(self) -> None:
+        pause_seconds = CHECK_SECONDS
+        while True:
+            await asyncio.sleep(pause_seconds)
+            began = time.monotonic()
+            self._choose()
+            pause_seconds = max(CHECK_SECONDS, CHECK_FACTOR * (time.monotonic() - began))
+
+    def _choose(self) -> Record | None:
+        """During a notice or a run's final flush, give the link to one snapshot, and return its index."""
+        left_ms = self._left_ms()
+        if left_ms is None:
+            self.parts.allow_only(None)
+            return None
+        stored = [each.index.order for each in self.archive.inventory.readable.values()]
+        lacking = self._lacking(self._view.epochs(self.stream))
+        newer = [records for records in lacking if all(records[-1].order > order for order in stored)]
+        if not newer:
+            self.parts.allow_only(None)
+            return None
+        self.parts.note_progress()
+        saves = [UnsentSave(self._left_bytes(records), records[-1] == self._storing) for records in newer]
+        bytes_per_second = self.parts.bytes_per_second
+        at = first_save(saves, bytes_per_second, left_ms)
+        is_brief = saves[at].left_bytes <= max(CHUNK_BYTES, bytes_per_second * BRIEF_SECONDS)
+        self.parts.allow_only({record.digest for record in newer[at]}, spares_early=is_brief)
+        return newer[at][-1]
+
+    def _left_ms(self) -> float | None:
+        """Return the time until the machine ends, which is infinite if that is unknown, or None if it goes on."""
+        evacuation = self._context.core.evacuation
+        if evacuation.active:
+            return evacuation.deadline_ms - self._context.now_ms()
+        return math.inf if self.stream in self._context.flushed_streams else None
+
+    async def send_early(self, epoch: Callable[[], str]) -> None:
+        """Upload the parts of the current `epoch` that are ahead of their index, and return when none is running.
+
+        Set `parts.changed` when there is a new one. A failed upload is left to the next pass, which reports the error.
+        """
+        try:
+            while True:
+                self.parts.changed.clear()
+                began = time.monotonic()
+                self._start_early(epoch())
+                if all(upload.is_awaited for upload in self.parts.running()):
+                    return
+                await asyncio.sleep(CHECK_FACTOR * (time.monotonic() - began))
+                await within(self.parts.changed, CHECK_SECONDS)
+        finally:
+            for upload in self.parts.running():
+                if not upload.is_awaited:
+                    upload.task.cancel()
+
+    def _start_early(self, epoch: str) -> None:
+        """Abandon the early uploads of retired parts, and start others unless a whole save needs the link."""
+        epochs = self._view.epochs(self.stream)
+        recorded = {record.digest for record in pruning.records_in(epochs)}
+        running = [upload for upload in self.parts.running() if not upload.is_awaited]
+        for upload in running:
+            upload.is_abandoned |= upload.record.digest not in recorded
+        early = planning.early_parts(epochs[epoch]) if epoch in epochs else []
+        unsent = (part for part in early if part not in self.parts and self._left_bytes([part]))
+        waiting = {part.digest: part for part in unsent if self._view.backlog.has_bytes(part.digest)}
+        if not waiting:
+            return
+        whole_bytes = max(map(self._left_bytes, self._lacking(epochs)), default=0)
+        if whole_bytes * MINOR_RATIO > size_of_all(waiting.values()):
+            return
+        for part in islice(waiting.values(), max(0, self.parts.limit - len(running))):
+            self.parts.start(part)
 
     def has_skipped_snapshot(self) -> bool:
         """Whether the last upload left out a kept snapshot, because a read failed or its holders are down for now."""
@@ -125,12 +238,15 @@ class StreamCopier:
         self._context.backup_uploads.append(digests)  # the node keeps these files, even if the trainer deletes them
         try:
             for group in batches(small, lambda record: record.size + TAR_BYTES, BUNDLE_BYTES_MAX):
-                contents = await _each(partial(with_content, self._context, self._in_thread, use=_read), group)
+                read = partial(with_content, self._context, self._in_thread, use=_read)
+                contents = await _each(read, group, lambda: READS_AT_ONCE)
                 packed = dict(zip((record.digest for record in group), contents, strict=True))
                 key = await self._in_thread(self.archive.add_bundle, packed)
                 located |= dict.fromkeys(packed, key)
                 self._count(key, size_of_all(group))
-            await _each(self._store_alone, [record for record in absent if located[record.digest] is None])
+            alone = [record for record in absent if located[record.digest] is None]
+            alone.sort(key=lambda record: (record in self.parts, record.size), reverse=True)
+            await _each(self.parts.store, alone, lambda: self.parts.limit)
         except BucketError as error:
             if getattr(error.__context__, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
                 await self.prune(is_full=True)
@@ -139,12 +255,13 @@ class StreamCopier:
             self._context.backup_uploads.remove(digests)
         return {digest: key for digest, key in located.items() if key and key != part_key(digest)}
 
-    async def _store_alone(self, record: Record) -> None:
+    async def _send(self, upload: Upload) -> None:
+        record = upload.record
         key, target = part_key(record.digest), self.archive.target
 
         def write(source: Source) -> None:
             path = self._context.blobstore.path_of(record.digest) if isinstance(target, SshTarget) else None
-            self.archive.write(key, source, path)
+            self.archive.write(key, AbandonableSource(source, upload), path)
 
         await with_content(self._context, self._in_thread, record, write)
         self._count(key, record.size)
@@ -215,22 +332,26 @@ class StreamCopier:
         self._cleared = save_bytes > 0
 
 
-async def _each[T](work: Callable[[Record], Awaitable[T]], records: Sequence[Record]) -> list[T]:
-    """Run `work` for a few records at a time. After an error, wait for the running ones and raise it."""
-    slots = asyncio.Semaphore(UPLOADS_AT_ONCE)
-    errors: list[Exception] = []
-
-    async def attempt(record: Record) -> Any:
-        async with slots:
-            try:
-                return None if errors else await work(record)
-            except Exception as error:
-                errors.append(error)
-
-    results: list[T] = await asyncio.gather(*map(attempt, records))
+async def _each[T](
+    work: Callable[[Record], Coroutine[None, None, T]], records: Sequence[Record], limit: Callable[[], int]
+) -> list[T]:
+    """Run `work` for `limit()` records at a time, in order. After an error, wait for the running ones and raise it."""
+    tasks: list[asyncio.Task[T]] = []
+    running: set[asyncio.Task[T]] = set()
+    errors: list[BaseException] = []
+    try:
+        while running or (len(tasks) < len(records) and not errors):
+            while len(running) < limit() and len(tasks) < len(records) and not errors:
+                tasks.append(asyncio.create_task(work(records[len(tasks)])))
+                running.add(tasks[-1])
+            ended, running = await asyncio.wait(running, timeout=CHECK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+            errors += filter(None, (task.exception() for task in ended))
+    finally:
+        for task in running:
+            task.cancel()
     if errors:
         raise errors[0]
-    return results
+    return [task.result() for task in tasks]
 
 
 def _read(source: Source) -> bytes:

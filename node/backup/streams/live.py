@@ -2,11 +2,12 @@
 
 Each stream is copied in passes, which are rate-limited unless someone waits. In a fleet, one node runs a stream's
 passes. The next ones only list the stream after their turn, and take over if the bucket has fallen behind.
+Large parts that are ahead of their index are uploaded beside the passes, as soon as they are recorded.
 """
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Hashable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -34,6 +35,7 @@ from protocol.holds import held_snapshot
 from protocol.names import called
 from protocol.placement import backup
 from protocol.placement.backup import Due, Step
+from protocol.replication.save_parts import is_save_part
 from protocol.retention.backup_controls import (
     held_documents,
     known_controls,
@@ -61,7 +63,7 @@ PRUNE_SECONDS = 300.0  # between the prunings of such passes, and after a prunin
 POLL_SECONDS, IDLE_POLL_SECONDS = 0.02, 1.0  # between checks whether a pass is due: without peers, and with them
 PLAIN_POLL_SECONDS = 5.0
 GRACE_POLL_SECONDS = 12 * 3600.0  # each round lists the runs whose grace periods have ended recently
-PASSES_AT_ONCE = 4  # of different streams; each uses up to four of the bucket's threads
+PASSES_AT_ONCE = 4  # of different streams
 RETRY_SECONDS_MAX, AWAITED_RETRY_SECONDS_MAX = 300.0, 2.0
 IDLE_MAX, READERS_MAX = 64, 8  # streams whose documents stay in memory; the others' are read again
 FAILURES_REPORTED = 5
@@ -111,12 +113,16 @@ class Tracked:
     loose: set[RecordKey] = field(default_factory=set)  # stored, but not part of a complete snapshot
     paced_until: float = 0.0
     state: Hashable = ()  # see `planning.state_of`; that of the last index
+    save: int = 0  # the `Summary.save` of that index
     is_logging: bool = False  # that index had the state of the one before
     quiet_until: float = 0.0  # 0 once there is more to upload than logs and output
     prune_at: float = 0.0  # 0 in a pass for more than logs and output
     prune_retry_at: float = 0.0
     plain: plain_files.Staleness = field(default_factory=plain_files.Staleness)
     running: bool = False
+    is_sending_early: bool = False
+    has_early_parts: bool = False  # the next save's snapshot completes an upload, and so is not paced
+    counted_bytes: int = 0  # of those that its copier has uploaded
     failure: Reason = NO_REASON  # why the last pass failed
     wake: asyncio.Event = field(default_factory=asyncio.Event)  # set by a request, but not by a new record
 
@@ -128,18 +134,19 @@ class BucketStreams:
         self._uploads, self._context = uploads, uploads.context
         self._streams: dict[str, Tracked] = {}
         self._starting: asyncio.Queue[Tracked] = asyncio.Queue()  # at most one entry per stream
+        self._starting_early: asyncio.Queue[Tracked] = asyncio.Queue()  # likewise
         self._slots = asyncio.Semaphore(PASSES_AT_ONCE)
         self._readers: dict[str, StreamReader] = {}  # of the streams that were downloaded from
         self._fetching: dict[RecordKey, asyncio.Task[None]] = {}
         self._assembling = asyncio.Lock()  # one plain file at a time, because each takes its size on the disk
-        self.busy = 0  # passes that are uploading
+        self.busy = 0  # passes and early uploads that are running
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow_plain_files())
             group.create_task(self._end_grace_periods())
-            while True:
-                group.create_task(self._follow(await self._starting.get()))
+            group.create_task(_start_each(group, self._starting_early, self._send_early))
+            await _start_each(group, self._starting, self._follow)
 
     async def _end_grace_periods(self) -> None:
         """Have the retirements of a week ago applied again, because an idle stream gets no other pass."""
@@ -166,18 +173,29 @@ class BucketStreams:
         if item is None and is_part and not is_large_part and record.origin == self._context.node:
             return  # its index follows
         tracked = self._streams[name] = self._streams.pop(name) if name in self._streams else Tracked(name)
+        is_newest = tracked.newest is None or record.order > tracked.newest.order
+        if is_save_part(record) and self._uploads_at_once(tracked, record):
+            tracked.has_early_parts = True
+            self._wake_early(tracked)
+            if item is None and is_newest and record.origin == self._context.node:
+                tracked.newest = record
+                return
         tracked.changed = tracked.changed or (time.monotonic(), record)
         if retired_epoch(record.name):
             tracked.retirements.add(record.key)
         elif described:
             tracked.controls.add(record.key)
             tracked.paced_until = 0.0  # these are rare, and the machine may be about to disappear
-        elif tracked.newest is None or record.order > tracked.newest.order:
+        elif is_newest:
             tracked.newest = record
         if not (described or is_part):
             state = planning.state_of(record)
             tracked.is_logging = state == tracked.state
             tracked.state = state
+            if tracked.has_early_parts and not tracked.is_logging and Summary.of(record).save != tracked.save:
+                tracked.has_early_parts = False
+                tracked.paced_until = 0.0
+            tracked.save = Summary.of(record).save
         if tracked.controls or is_large_part or not tracked.is_logging or self._is_deleted(tracked):
             tracked.quiet_until = 0.0
         if tracked.verified and not self._uploads.cache.has(self._uploads.key, record.key):
@@ -188,6 +206,36 @@ class BucketStreams:
         if not tracked.running:
             tracked.running = True
             self._starting.put_nowait(tracked)
+
+    def _uploads_at_once(self, tracked: Tracked, part: Record) -> bool:
+        """Whether this node is the stream's first uploader, has listed it, and need not send a part to peers first."""
+        node = self._context.node
+        if tracked.verified is None or not self._uploads.availability.usable.is_set():
+            return False
+        goes_to_peers = part.origin == node and not self._context.core.backlog.is_alone
+        return not goes_to_peers and self._uploaders(tracked.name, part)[:1] == [node]
+
+    def _wake_early(self, tracked: Tracked) -> None:
+        if tracked.copier is None or not self._uploads.live:
+            return
+        tracked.copier.parts.changed.set()
+        if not tracked.is_sending_early:
+            tracked.is_sending_early = True
+            self._starting_early.put_nowait(tracked)
+
+    async def _send_early(self, tracked: Tracked) -> None:
+        assert tracked.copier is not None
+        self.busy += 1
+        try:
+            await tracked.copier.send_early(lambda: position_of(tracked.newest.name).epoch if tracked.newest else "")
+        finally:
+            self.busy -= 1
+            tracked.is_sending_early = False
+            self._count(tracked, tracked.copier, files=0)
+
+    def _count(self, tracked: Tracked, copier: StreamCopier, files: int) -> None:
+        self._uploads.count(files, copier.size_bytes - tracked.counted_bytes)
+        tracked.counted_bytes = copier.size_bytes
 
     def has_loose(self, record: Record) -> bool:
         tracked = self._streams.get(called(record.name))
@@ -336,13 +384,12 @@ class BucketStreams:
         if uploads.live and tracked.newest is not None and is_paged(tracked.newest):
             tracked.plain.changed()
         self.busy, files = self.busy + 1, copier.files
-        size_bytes = copier.size_bytes
         try:
             finished = await copier.upload(partial(self._reconcile, tracked, asked), not (asked or controls))
             await self._store_loose(tracked, copier, asked)
         finally:
             self.busy -= 1
-            uploads.count(copier.files - files, copier.size_bytes - size_bytes)
+            self._count(tracked, copier, copier.files - files)
         for item in filter(_awaits_upload, asked):
             item.failures, item.why, finished = item.failures + 1, NO_BYTES, False
         if not await self._prune(tracked, copier, retirements):
@@ -389,7 +436,7 @@ class BucketStreams:
             await self._context.ask(partial(AdoptRecords, records=tuple(unknown)))
 
     async def _store_loose(self, tracked: Tracked, copier: StreamCopier, asked: list[Item]) -> None:
-        """Upload records that belong to no complete snapshot: those asked for, and large parts ahead of their index."""
+        """Upload the requested records that belong to no complete snapshot, and start the early parts that waited."""
         view, backlog = self._context.core.streams, self._context.core.backlog
         epochs = view.epochs(tracked.name)
         described = {r.key for records in planning.lacking(epochs, copier.archive.inventory, bool) for r in records}
@@ -399,10 +446,7 @@ class BucketStreams:
         for item in items:
             tracked.loose.add(item.record.key)
             self._resolve(tracked, item)
-        current = epochs.get(position_of(tracked.newest.name).epoch) if tracked.newest else None
-        if current and self._uploads.live and not (described or tracked.changed or items):
-            early = (part for part in current.unreferenced() if part.size > BUNDLED_BYTES_MAX)
-            await copier.store([part for part in early if backlog.has_bytes(part.digest)], bundle=False)
+        self._wake_early(tracked)
 
     def _reconcile(self, tracked: Tracked, asked: list[Item]) -> None:
         """Make the cache, the core and the waiting requests agree with the last listing."""
@@ -601,6 +645,13 @@ class BucketStreams:
         await self._read(record, downloads.stage, self._context.blobstore, reader, sending.target, record)
 
 
+async def _start_each(
+    group: asyncio.TaskGroup, queue: asyncio.Queue[Tracked], work: Callable[[Tracked], Coroutine[None, None, None]]
+) -> None:
+    while True:
+        group.create_task(work(await queue.get()))
+
+
 def _lacks_result(inventory: Inventory, snapshots: list[Snapshot]) -> bool:
     """Whether a run's lease names a snapshot as its result, and neither that one nor a later attempt's is listed."""
     leases = (lease_of(record) for record in newest_controls(inventory.controls.values()) if leased_run(record.name))
@@ -613,7 +664,7 @@ def _lacks_result(inventory: Inventory, snapshots: list[Snapshot]) -> bool:
 
 
 def _is_idle(tracked: Tracked) -> bool:
-    return not tracked.running and tracked.plain.seconds_left() is None
+    return not (tracked.running or tracked.is_sending_early) and tracked.plain.seconds_left() is None
 
 
 def _awaits_upload(item: Item) -> bool:

@@ -2,13 +2,14 @@
 
 from collections.abc import Callable, Hashable, Iterator, Mapping
 
-from node.backup.streams.archive import Inventory
+from node.backup.streams.archive import BUNDLED_BYTES_MAX, Inventory
 from protocol.composites import Numbers, needs_of, position_of, retirement_name
+from protocol.replication.save_parts import is_save_part
 from protocol.retention.backup_retention import Epochs, current_documents, numbers_of
 from protocol.streams import pruning
 from protocol.streams.output import is_output
 from protocol.streams.summary import Summary
-from protocol.streams.view import StreamView
+from protocol.streams.view import Epoch, StreamView
 from protocol.values import Record
 
 
@@ -30,6 +31,13 @@ def lacking(epochs: Epochs, inventory: Inventory, is_reachable: Callable[[Record
         if numbers <= usable[name] and not any(numbers <= other for other in covered.get(name, ())):
             covered.setdefault(name, []).append(numbers)
             yield [*(epochs[name].records[number] for number in needs_of(index) or ()), index]
+
+
+def early_parts(epoch: Epoch) -> list[Record]:
+    """Return the large parts whose snapshot is still to come, oldest first. Those of a save outlast other snapshots."""
+    needed = pruning.needed_by(epoch.indexes)
+    of_saves = (part for number, part in sorted(epoch.records.items()) if number not in needed and is_save_part(part))
+    return [part for part in dict.fromkeys([*of_saves, *epoch.unreferenced()]) if part.size > BUNDLED_BYTES_MAX]
 
 
 def state_of(index: Record) -> Hashable:

@@ -4,7 +4,7 @@ import errno
 import os
 import posixpath
 import select
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from node.base.host import inotify
@@ -32,6 +32,7 @@ class Notifications:
         self._folders: dict[int, str] = {}  # by watch descriptor; bounded by the kernel's limit
         self._inotify: inotify.Inotify | None = None
         self._poll = select.poll()
+        self.on_close: Callable[[str], None] = lambda name: None  # gets each written name, or "" for an overflow
         self.gap = "it may be on a network file system" if may_be_remote(Path(root)) else ""
         try:
             self._inotify = inotify.Inotify()
@@ -64,6 +65,8 @@ class Notifications:
             return
         for watch, mask, name in self._inotify.read(EVENTS_MAX):
             folder = "" if mask & inotify.IN_Q_OVERFLOW else self._folders.get(watch)
+            if mask & (inotify.IN_CLOSE_WRITE | inotify.IN_Q_OVERFLOW):
+                self.on_close(name)
             if mask & inotify.IN_IGNORED:
                 self._folders.pop(watch, None)
             if folder is not None and name:

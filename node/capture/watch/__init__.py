@@ -11,6 +11,7 @@
      `crash_damage` keeps the listed version of a file that a power cut has emptied.
   4. `staging` enters the batches into the listing. `removals`, `run_removals` and `lost_parts` remove entries.
   5. `unfinished` stores the files that stay pending as `NAME~incomplete`, periodically and in a flush.
+  6. `early_reader` stores the closed files of pending saves as `early_parts`, which leave before their snapshot.
 - `node.base.files.exclusions` and `access` decide which files are read, and `withholding` which of them guests get.
   `protocol.streams` decides which snapshots are kept.
 """

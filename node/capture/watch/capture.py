@@ -22,6 +22,7 @@ from node.capture.watch.access import Access
 from node.capture.watch.crash_damage import has_crash_damage, warn_once
 from node.capture.watch.databases import Database, Databases
 from node.capture.watch.deferral import CHANGING, NAME_TOO_LONG, OPEN, PACED, Deferred
+from node.capture.watch.early_parts import EarlyParts
 from node.capture.watch.file_store import RECENT_NS, FileStore, SourceFile
 from node.capture.watch.lags import WatchedLags
 from node.capture.watch.moment import Moment
@@ -69,7 +70,7 @@ class Captured(NamedTuple):
 class Capture:
     """Reads the files of one watched directory. `restored_ns` is when `spore restore` finished writing it, or 0."""
 
-    def __init__(self, access: Access, listing: Listing, parts: Parts, restored_ns: int) -> None:
+    def __init__(self, access: Access, listing: Listing, parts: Parts, early: EarlyParts, restored_ns: int) -> None:
         self._access = access
         self._listing = listing
         self._parts = parts
@@ -77,7 +78,7 @@ class Capture:
         self._logs = GrowingLogs()
         self.settings = Settings(0, 0, 0)
         self.pacing = Pacing()
-        self.files = FileStore(access, listing, parts, self.pacing)
+        self.files = FileStore(access, listing, parts, self.pacing, early)
         self.databases = Databases(access, listing, parts)
         self.lags = WatchedLags()
         self.save_gate = SaveGate(access.root)
@@ -134,6 +135,16 @@ class Capture:
                 self.lags.note_change(path, fd, has_log=database_stamp != 0)
                 return self._read_database(database, is_paced=database_stamp != 0 or not is_checked)
             return self._read_file(fd, path, status, is_checked)
+
+    def read_early(self, path: str) -> None:
+        """Store a closed file as an early part. Raises Deferred before the read, or else OSError and SporeError."""
+        self._choose_parts(path)
+        with self._access.folder(parent_of(path)) as folder_fd, self._access.file(folder_fd, path) as (fd, status):
+            file = SourceFile(fd, path, status, writer_of(fd), is_early=True)
+            if file.has_writer:
+                raise Deferred(OPEN, 1.0)
+            self._require_settled(file, time.time_ns() - status.st_ctime_ns)
+            self.files.store_early(file)
 
     def relocate(self, folder_fd: int, old: Entry, leaving: Collection[int]) -> Entry | None:
         """Store a listed file again, as `FileStore.relocate` does."""
@@ -313,7 +324,7 @@ class Capture:
         whole save. Otherwise it counts as abandoned. In a run, only a shorter file never replaces a save. Any other
         keeps its name and is no checkpoint, because `spore run` has recorded the writes that may have been cut.
         """
-        fd, path, status, _ = file
+        fd, path, status, *_ = file
         was_save = path in self._listing.index.checkpoints
         is_selected = selects(self.settings.checkpoint_globs, path)
         has_save_name = is_selected or may_be_save(path)

@@ -13,6 +13,7 @@ from node.capture.watch.access import Access
 from node.capture.watch.content import Content
 from node.capture.watch.continuous import ContinuousFiles
 from node.capture.watch.databases import WHOLE_BYTES_MAX, may_hide_next_write
+from node.capture.watch.early_parts import EarlyPart, EarlyParts
 from node.capture.watch.next_save import NextSave
 from node.capture.watch.pacing import Pacing
 from node.capture.watch.parts import Parts
@@ -41,6 +42,7 @@ from storage.snapshots.stamps import stamp_of
 
 RECENT_NS = 60 * SECOND_NS  # a file that is older has no writer that the kernel cannot report
 LINE_BYTES_MAX = 1 << 20  # a longer last line is stored although it is unfinished
+EARLY_COPY_SHARE = 10  # early copies take at most a tenth of the spare space, because their save's size may be unknown
 
 
 class SourceFile(NamedTuple):
@@ -50,6 +52,7 @@ class SourceFile(NamedTuple):
     path: str
     status: os.stat_result
     writer: OpenState  # whether another program has it open for writing
+    is_early: bool = False  # its save is not whole yet
 
     @property
     def has_writer(self) -> bool:
@@ -59,11 +62,12 @@ class SourceFile(NamedTuple):
 class FileStore:
     """Turns files into entries and parts. Methods raise OSError, FileChangingError, StoreError and StreamError."""
 
-    def __init__(self, access: Access, listing: Listing, parts: Parts, pacing: Pacing) -> None:
+    def __init__(self, access: Access, listing: Listing, parts: Parts, pacing: Pacing, early: EarlyParts) -> None:
         self._access = access
         self._listing = listing
         self._parts = parts
         self._pacing = pacing
+        self.early = early
         self._inodes = Inodes()
         self.settings = Settings(0, 0, 0)
         self.lost: Collection[int] = ()  # parts that no new entry may use
@@ -88,9 +92,31 @@ class FileStore:
         """Store a file under its own path. With `may_grow`, a program may append to it during the read."""
         return self._store(file, file.path, self.reusable_entry(file.path), may_grow)
 
+    def store_early(self, file: SourceFile) -> None:
+        """Store a closed file as an early part, unless it is packed or sparse, or its copy could crowd out its save."""
+        fd, path, status, *_ = file
+        is_dense = content.data_ranges(fd, status) == [(0, status.st_size)]
+        if status.st_size <= self._parts.packed_bytes_max or not is_dense or abs(status.st_mtime_ns) > TIME_NS_MAX:
+            return
+        may_be_rewritten = self._may_be_rewritten(file, path in self._listing)
+        if status.st_size <= self._copy_max_bytes(file, may_be_rewritten) and not self._has_room_for_early_copy(file):
+            return
+        close_count = self.early.count_closes()
+        entry = self._store(file, path, self.reusable_entry(path), may_grow=False)
+        number, _, _ = entry.extents[0]
+        part = self._listing.index.parts[number]
+        if part.size == status.st_size:
+            self.early.add(status, EarlyPart(entry, part, self._parts.withholds, close_count))
+
+    def _has_room_for_early_copy(self, file: SourceFile) -> bool:
+        """Whether a copy leaves ample space for the rest of its save, and for the next one."""
+        volume = os.fstatvfs(file.fd)
+        spare_bytes = volume.f_bavail * volume.f_frsize - 2 * self.next_save.keep_free_bytes()
+        return EARLY_COPY_SHARE * (self.early.size_bytes + file.status.st_size) <= spare_bytes
+
     def store_continuous(self, file: SourceFile) -> Entry:
         """Store a file as it is, whatever its program writes meanwhile. Only a file at rest gets a stamp."""
-        fd, path, status, _ = file
+        fd, path, status, *_ = file
         age_ns = time.time_ns() - status.st_ctime_ns
         is_at_rest = (
             file.writer is OpenState.NONE and age_ns > TICK_NS and not may_hide_next_write(status.st_ctime_ns, age_ns)
@@ -189,7 +215,7 @@ class FileStore:
 
         Only a large file at rest is left to `_store_large_file`, which may share its blocks instead.
         """
-        fd, path, status, _ = file
+        fd, path, status, *_ = file
         ranges = content.data_ranges(fd, status) if end == status.st_size else content.first_bytes(end)
         if end <= self._parts.packed_bytes_max or ranges != [(0, status.st_size)]:
             return content.store(self._parts, fd, path, status.st_mode, ranges, end)
@@ -201,26 +227,37 @@ class FileStore:
         return self._store_large_file(file, replaces_entry)
 
     def _store_large_file(self, file: SourceFile, replaces_entry: bool) -> Content:
-        """Store a whole file by reflink, copy or hard link. One that may be rewritten in place is copied.
-
-        A hard link does not protect a file from such a rewrite. It is expected of a file that was listed before or is
-        a save without a step in its name, unless a new inode shows that its program replaces the file.
-        """
-        fd, path, status, _ = file
-        # Most libraries rewrite a save in place, whereas safetensors replaces the file.
-        is_in_place_format = may_be_save(path) and not path.endswith(".safetensors")
-        is_name_reused = replaces_entry or (is_in_place_format and step_of(path) is None)
-        last_inode = self._inodes.note(path, status.st_ino)
-        may_be_rewritten = is_name_reused and last_inode in (None, status.st_ino)
-        was_rewritten = replaces_entry and last_inode == status.st_ino
-        self.next_save.note_file(path, status.st_size, is_in_place_format and was_rewritten)
+        """Store a whole file by reflink, copy or hard link, unless it is an early part already."""
+        fd, path, status, *_ = file
+        may_be_rewritten = self._may_be_rewritten(file, replaces_entry)
+        early = self.early.find(fd, path, status)
+        if early is None or early.entry.path != path:
+            last_inode = self._inodes.note(path, status.st_ino)
+            was_rewritten = replaces_entry and last_inode == status.st_ino
+            self.next_save.note_file(path, status.st_size, _is_in_place_format(path) and was_rewritten)
+        if early is not None and early.is_withheld == self._parts.withholds:
+            return early.entry.text, ((self._parts.reuse(early.part), 0, status.st_size),)
 
         copy_max_bytes = self._copy_max_bytes(file, may_be_rewritten)
         outside = OutsideFile(
-            fd, Path(self._access.root, path), signature_of(status), copy_max_bytes, self._volume_of(path)
+            fd,
+            Path(self._access.root, path),
+            signature_of(status),
+            copy_max_bytes,
+            self._volume_of(path),
+            file.is_early,
         )
         number, text = self._parts.file(outside)
         return text, ((number, 0, status.st_size),)
+
+    def _may_be_rewritten(self, file: SourceFile, replaces_entry: bool) -> bool:
+        """Whether a file may be rewritten in place, from which only a copy protects its content.
+
+        That is expected of a file that was listed before or is a save without a step in its name, unless a new inode
+        shows that its program replaces the file.
+        """
+        is_name_reused = replaces_entry or (_is_in_place_format(file.path) and step_of(file.path) is None)
+        return is_name_reused and self._inodes.last(file.path) in (None, file.status.st_ino)
 
     def _copy_max_bytes(self, file: SourceFile, may_be_rewritten: bool) -> int:
         """Return the size up to which a file is copied. A backlog may already take the room for one more checkpoint.
@@ -280,6 +317,11 @@ def _make_writes_visible(file: SourceFile, age_ns: int) -> None:
         protect_pages(file.fd)  # a write through a mapping changes the times only if its page was clean
     elif 0 <= age_ns < SECOND_NS and writer_of(file.fd) is OpenState.PRESENT:
         raise FileChangingError("it was opened again")
+
+
+def _is_in_place_format(path: str) -> bool:
+    """Most libraries rewrite a save in place, whereas safetensors replaces the file."""
+    return may_be_save(path) and not path.endswith(".safetensors")
 
 
 def _has_holes(entry: Entry) -> bool:

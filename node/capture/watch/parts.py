@@ -182,6 +182,12 @@ class Parts:
         number = self._register(accepted, self._listing.new_number(), self.withholds)
         return number, accepted.blake3.hex()
 
+    def reuse(self, part: Part) -> int:
+        """Return a new number for an early part, which the stream has already."""
+        number = self._listing.new_number()
+        self._enter(part, number, self.withholds)
+        return number
+
     def page(self, content: bytes) -> Part:
         """Store a page of the listing. This node keeps its copy, which is its stat cache after a restart."""
         accepted = self.blobstore.accept_bytes(content, MODE)
@@ -205,10 +211,13 @@ class Parts:
 
     def _register(self, accepted: Accepted, number: int, is_withheld: bool) -> int:
         """Add stored content to the stream and to the index as the part `number`, and return that number."""
-        if is_withheld:
-            self.withheld.add(accepted.digest)
-            self._listing.index.withheld.add(number)
+        self._enter(Part(accepted.digest, accepted.size), number, is_withheld)
         self._unconfirmed.append(self._add(accepted, True))
-        self._listing.index.parts[number] = Part(accepted.digest, accepted.size)
         self.confirm(UNCONFIRMED_MAX)
         return number
+
+    def _enter(self, part: Part, number: int, is_withheld: bool) -> None:
+        if is_withheld:
+            self.withheld.add(part.digest)
+            self._listing.index.withheld.add(number)
+        self._listing.index.parts[number] = part

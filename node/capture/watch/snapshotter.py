@@ -16,6 +16,8 @@ from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture
 from node.capture.watch.change_reader import ChangeReader, OutOfTime, StoreShare
 from node.capture.watch.deferral import POSTPONED, QUEUED, UNCLOSED
+from node.capture.watch.early_parts import EarlyParts
+from node.capture.watch.early_reader import EarlyReader
 from node.capture.watch.former_checkpoints import FormerCheckpoints
 from node.capture.watch.lost_parts import LostParts
 from node.capture.watch.parts import Parts
@@ -92,13 +94,16 @@ class Snapshotter:
         self.parts = parts
         self.root = Root(access, listing)
         self.scanner = Scanner(access, listing, own, entering)
-        self.capture = Capture(access, listing, parts, restored_ns)
         self.rechecks = Rechecks(access, listing, read_events)
+        self.early = EarlyParts(self.rechecks)
+        self.capture = Capture(access, listing, parts, self.early, restored_ns)
         self.lost = LostParts(listing)
         self.outside_links = OutsideLinks(access.root)
         self.store_share = store_share
         self._unfinished_copies = UnfinishedCopies(access.root, listing)
         self._unfinished = UnfinishedReader(access, self.scanner, self.capture, listing)
+        self._early_reader = EarlyReader(access, self.capture, listing)
+        self._read_changes: Changes | None = None  # of the running update's last scan, if it has read them all
         self._quiet = QuietTimes()
         self._removals = Removals(listing)
         self._run_removals = RunRemovals(access.root, listing)
@@ -125,11 +130,14 @@ class Snapshotter:
                     unclosed = self._read_one_moment(hints, only_for_checkpoints, self.root.is_replaced(status))
                     self._reconcile_index(status, unclosed)
                     self._record_unreadable(unreadable_before)
+                    if self._read_changes is not None and not update.trouble:
+                        self._early_reader.read(self._read_changes, update, unclosed.mtimes_ns)
         except OSError as error:
             why = f"cannot be read ({error.strerror}); mount or restore it, or `spore unwatch` it"
             update.trouble = Reason(Code.STORE_UNAVAILABLE, why)
             if isinstance(error, PermissionError):
                 update.pending[""] = unreadable(error)
+        self._read_changes = None
         self.capture.end_update(update.pending)
         update.partial = self._is_partial
         update.copies = self._listed(self._unfinished_copies.paths.values())
@@ -186,6 +194,7 @@ class Snapshotter:
         """
         update = self._update
         settings = self.capture.settings
+        self._read_changes = None
         changes, unclosed = self._scan(hints, settings)
         deadline = time.monotonic() + max(UPDATE_SECONDS, SCAN_FACTOR * update.scan_seconds)
         work = self._split(changes)
@@ -212,6 +221,7 @@ class Snapshotter:
             self._unfinished_copies.drop_lost(self.lost.numbers)
             self._read(work, staging, deadline, is_root_replaced)
             self._unfinished.read(staging, self.rescans())
+            self._read_changes = changes
         except (OutOfTime, SporeError) as error:
             update.partial = True
             self._defer_all(work, reason_of(error) if isinstance(error, SporeError) else QUEUED)

@@ -78,11 +78,14 @@ class Updater:
         lost = set(digests)
         numbers = {number for number, part in listing.index.parts.items() if part.digest in lost}
         self.snapshotter.lost.numbers |= numbers
+        self.snapshotter.early.forget(lost)
         listing.changed |= bool(lost)
 
     def read_again(self, paths: Collection[str]) -> None:
         """Make the next full scan read these files, whatever their stamps and the known changes of their pages."""
         listing = self.snapshotter.listing
+        if paths:
+            self.snapshotter.early.forget(self.snapshotter.early.digests)
         for entry in filter(None, map(listing.get, paths)):
             self.snapshotter.capture.databases.compare_all_pages(entry.path)
             if entry.type != "d" and entry.stamp != NO_STAMP:

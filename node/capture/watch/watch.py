@@ -163,6 +163,8 @@ class Watch:
         `succeeded`, nothing will complete a checkpoint that seems incomplete, so it is stored as it is. If a flush
         has found `unstored` paths, the pending files are stored as `NAME~incomplete`. They stay pending.
         """
+        if ended:
+            self._context.flushed_streams.add(self.writer.stream)
         if ended and self.observation is not None:
             await in_thread(self.observation.end, succeeded)
         lacking = {"": LATE}  # until the first update has ended, that is everything
@@ -224,6 +226,7 @@ class Watch:
 
     async def begin_command(self, seconds: float) -> None:
         """Scan, and count later snapshots as a new attempt's. Retention then keeps the one that it starts from."""
+        self._context.flushed_streams.discard(self.writer.stream)
         head = self.writer.head
         if head is not None and Summary.of(head).checkpoint and not self._expects_command:
             await self._scan_for_command(seconds)
@@ -277,6 +280,7 @@ class Watch:
 
         The wait is limited because an update may hang on its mount.
         """
+        self._context.flushed_streams.discard(self.writer.stream)
         self._inbox.stop()
         with suppress(TimeoutError):
             await asyncio.wait_for(self._ended.wait(), seconds)
@@ -339,6 +343,7 @@ class Watch:
             store_share=store_share,
             restored_ns=registration.restored_ns,
         )
+        notifications.on_close = snapshotter.early.note_close
         snapshotter.root.identity = tuple(registration.identity)
         snapshotter.root.had_files = head is not None and Summary.of(head).files > 0
         snapshotter.capture.lags = self.lags
@@ -494,6 +499,8 @@ class Watch:
             return Update(trouble=deletions.WAS_DELETED)
         if not update.trouble and not self._inbox.is_stopping:
             await self._commit(updater, update)
+            if self.writer.state.keep_early(updater.snapshotter.early.digests):
+                self._schedule.prune_at = min(self._schedule.prune_at, time.monotonic())
             await self._update_registration(updater.snapshotter)
         return update
 

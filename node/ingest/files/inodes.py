@@ -9,6 +9,9 @@ class Inodes:
     def __init__(self) -> None:
         self._last: dict[str, int] = {}
 
+    def last(self, path: str) -> int | None:
+        return self._last.get(path)
+
     def note(self, path: str, inode: int) -> int | None:
         """Remember a file's inode, and return the one that its path had before."""
         last = self._last.get(path)

@@ -100,6 +100,7 @@ class SaveGrouper:
             if stream not in snapshots:
                 snapshots[stream] = [index for index in self._view.snapshots(stream) if index.origin == self._ctx.node]
             group = _group_of_part(record, snapshots[stream])
+            group.is_newest |= record.digest in self._view.early_parts.get(stream, ())
         else:
             return None
         original_exists = group.is_newest and not is_held(place.path)

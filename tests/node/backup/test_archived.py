@@ -33,7 +33,7 @@ def test_an_archived_object_is_uploaded_again(monkeypatch: pytest.MonkeyPatch, f
         return use(InMemory(b"%d" % position_of(record.name).number))
 
     async def upload():
-        context = SimpleNamespace(core=alpha.core, now_ms=lambda: NOW, backup_uploads=[])
+        context = SimpleNamespace(core=alpha.core, now_ms=lambda: NOW, backup_uploads=[], flushed_streams=set())
         uploader = copier.StreamCopier(context, STREAM, target, asyncio.to_thread)
         await uploader.survey()
         assert await uploader.upload()

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from node.backup.streams import archive, copier
+from node.backup.streams.part_uploads import SSH_UPLOADS_AT_ONCE
 from node.objectstore.values import InMemory
 from node.reader.backups.layout import Snapshot
 from protocol.chunks import digest_of
@@ -18,7 +19,7 @@ from tests.support.components.stream_backups import FOLDER, STREAM, Memory, epoc
 @pytest.mark.costly
 def test_shards_that_fill_several_bundles_or_fit_into_none_are_read_back(monkeypatch):
     sizes = [archive.BUNDLED_BYTES_MAX] * (2 * archive.BUNDLE_BYTES_MAX // archive.BUNDLED_BYTES_MAX)
-    sizes += [archive.BUNDLED_BYTES_MAX + 1] * (copier.UPLOADS_AT_ONCE + 1)
+    sizes += [archive.BUNDLED_BYTES_MAX + 1] * (SSH_UPLOADS_AT_ONCE + 1)
     contents = {}
     for rank, size in enumerate(sizes):
         content = bytes([rank]) * size

@@ -38,7 +38,7 @@ def back_up(monkeypatch):
             return SimpleNamespace(error="the disk is 91% used and its cap is 90%")
 
         store = Mock(path_of=lambda _: None, open_stored_or_staged=lambda _: None)
-        context = Mock(node="alpha", core=bench.core, blobstore=store, ask=ask, now_ms=lambda: NOW)
+        context = Mock(node="alpha", core=bench.core, blobstore=store, ask=ask, now_ms=lambda: NOW, flushed_streams=())
         monkeypatch.setattr(scheduler, "Buckets", Mock())
         monkeypatch.setattr(scheduler.BackupScheduler, "_records", AsyncMock(return_value=listed))
         asyncio.run(scheduler.BackupScheduler(context)._run(ExternalStorage("127.0.0.1", "/backup", "* * * * *"), 60))

@@ -29,7 +29,7 @@ def test_a_snapshot_that_is_retired_during_its_upload_is_stored_without_that_ret
         return use(InMemory(b"%d" % position_of(record.name).number))
 
     async def upload():
-        context = SimpleNamespace(core=alpha.core, now_ms=lambda: NOW, backup_uploads=[])
+        context = SimpleNamespace(core=alpha.core, now_ms=lambda: NOW, backup_uploads=[], flushed_streams=set())
         uploader = copier.StreamCopier(context, STREAM, Memory(), asyncio.to_thread)
         await uploader.survey()
         await uploader.upload()
@@ -60,7 +60,7 @@ def test_a_snapshot_that_differs_only_in_logs_is_deferred_but_a_save_is_not(monk
 
     monkeypatch.setattr(copier, "with_content", with_content)
     monkeypatch.setattr(copier.StreamCopier, "_is_reachable", lambda self, record: True)
-    context = SimpleNamespace(core=alpha.core, now_ms=lambda: NOW, backup_uploads=[])
+    context = SimpleNamespace(core=alpha.core, now_ms=lambda: NOW, backup_uploads=[], flushed_streams=set())
     uploader = copier.StreamCopier(context, STREAM, Memory(), asyncio.to_thread)
     assert asyncio.run(upload()) == [5, 1]
     assert asyncio.run(upload()) == [5, 3, 1]

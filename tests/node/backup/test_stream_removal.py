@@ -25,6 +25,7 @@ def node(target: Memory) -> tuple[BucketStreams, Mock]:
     uploads = Mock(**{"uploader_set.able": [], "uploader_set.attempts": {}, "context.node": "b"})
     uploads.sending.target, uploads.sending.run = target, asyncio.to_thread
     core = uploads.context.core
+    core.evacuation.active, uploads.context.flushed_streams = False, set()
     core.streams.ctx.routing.trash_percent = 10
     core.streams.ctx.catalog.below.return_value = []
     core.streams.trash.hides.return_value = False

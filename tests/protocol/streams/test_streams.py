@@ -123,6 +123,22 @@ def test_pruning_keeps_the_newest_durable_snapshot_the_next_one_and_parts_withou
     assert alpha.contents() == [1, 2, 4, 5, 101, 102, 104]
 
 
+def test_pruning_keeps_an_early_part_across_snapshots_until_it_is_released_or_its_writer_ends():
+    alpha = Writing()
+    alpha.add(2)
+    alpha.add(3)
+    alpha.save(101, 1)
+    alpha.add(4)
+    assert not alpha.writer.keep_early(frozenset(map(digest, (2, 3, 4))))
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 2, 3, 4, 101]
+    assert alpha.writer.keep_early(frozenset([digest(3)]))
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 3, 101]
+    alpha.apply(alpha.writer.prune(newest(1), ended=True))
+    assert alpha.contents() == [1, 101]
+
+
 def test_pruning_retires_the_parts_of_an_abandoned_snapshot():
     alpha = Writing()
     alpha.save(101, 1)

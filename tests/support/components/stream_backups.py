@@ -4,9 +4,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from node.backup.contents import read_range
 from node.backup.streams.archive import StreamArchive
 from node.backup.streams.targets import Write
-from node.objectstore.values import Info, InMemory, ObjectArchivedError, ObjectMissingError, Source
+from node.objectstore.values import Info, ObjectArchivedError, ObjectMissingError, Source
 from node.reader.backups.layout import Snapshot, folder_of, part_key
 from protocol.chunks import digest_of
 from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of
@@ -41,8 +42,7 @@ class Memory:
     def write(self, key: str, source: Source, path: Path | None = None, archived: Info | None = None) -> None:
         if key in self.archived:
             raise ObjectArchivedError(key)
-        assert isinstance(source, InMemory)
-        self.contents[key] = source.content
+        self.contents[key] = bytes(read_range(source, source.size, 0))
 
     def delete(self, keys: Sequence[str]) -> None:
         if self.before_delete and "/parts/" in keys[0]:

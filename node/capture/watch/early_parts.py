@@ -1,0 +1,111 @@
+"""Remembers the files that were stored before their save was whole, so that the save does not read them again.
+
+Such an *early part* is replicated like any other, but no snapshot refers to it yet. It never counts as a save.
+"""
+
+import os
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from node.base.files.paths import name_of
+from node.capture.watch.rechecks import Rechecks
+from protocol.values import Digest
+from storage.blobstore.mappings import hides_writes
+from storage.blobstore.own_links import ctime_while_linked
+from storage.snapshots.entries import Entry
+from storage.snapshots.index import Part
+from storage.snapshots.stamps import REAL_STAMP_BIT, stamp_of
+
+CLOSES_MAX = 10_000  # remembered names; forgetting them only costs a second read of a renamed file
+
+
+class Version(NamedTuple):
+    """The stat fields that a rename leaves as they are."""
+
+    device: int
+    inode: int
+    size: int
+    mtime_ns: int
+
+    @classmethod
+    def of(cls, status: os.stat_result) -> Version:
+        return cls(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
+
+
+@dataclass(slots=True)
+class EarlyPart:
+    entry: Entry  # as it was read; it is not listed
+    part: Part
+    is_withheld: bool
+    close_count: int  # of its `EarlyParts`, before the read
+    is_missing: bool = False  # the last update did not find its file
+
+
+class EarlyParts:
+    """The early parts of one watched directory."""
+
+    def __init__(self, rechecks: Rechecks) -> None:
+        self._rechecks = rechecks
+        self._parts: dict[Version, EarlyPart] = {}
+        self._close_count = 0
+        self._last_closes: dict[str, int] = {}  # the count at the last close of each name
+        self._forgotten_count = 0  # the closes up to this count are unknown
+
+    def __contains__(self, status: os.stat_result) -> bool:
+        return Version.of(status) in self._parts
+
+    @property
+    def digests(self) -> frozenset[Digest]:
+        return frozenset(early.part.digest for early in self._parts.values())
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(version.size for version in self._parts)
+
+    def note_close(self, name: str) -> None:
+        """Note that a writer has closed a file of this name in any directory. "" means that events were lost."""
+        self._close_count += 1
+        self._last_closes[name] = self._close_count
+        if not name or len(self._last_closes) > CLOSES_MAX:
+            self._last_closes = {}
+            self._forgotten_count = self._close_count
+
+    def count_closes(self) -> int:
+        """Return the number of closes so far. The kernel queues a close event before it stops counting the writer."""
+        self._rechecks.read_events()
+        return self._close_count
+
+    def add(self, status: os.stat_result, early: EarlyPart) -> None:
+        self._parts[Version.of(status)] = early
+
+    def find(self, fd: int, path: str, status: os.stat_result) -> EarlyPart | None:
+        """Return the early part of a closed file, if the file provably has the same content as when it was read."""
+        early = self._parts.get(Version.of(status))
+        if early is None or not early.entry.stamp & REAL_STAMP_BIT or hides_writes(fd):
+            return None
+        has_same_stamp = early.entry.stamp in (stamp_of(status), stamp_of(status, ctime_while_linked(status)))
+        return early if has_same_stamp or self._was_only_renamed(early, path) else None
+
+    def _was_only_renamed(self, early: EarlyPart, path: str) -> bool:
+        """Whether a rename explains a new ctime. So would a write that restored the mtime, but it causes an event."""
+        if path == early.entry.path or not self._rechecks.has_events:
+            return False
+        self._rechecks.read_events()
+        closes = (self._last_closes.get(name_of(each), 0) for each in (path, early.entry.path))
+        return max(self._forgotten_count, *closes) <= early.close_count
+
+    def keep_only(self, pending: Mapping[str, os.stat_result]) -> bool:
+        """Forget the parts of the files that are no longer pending. Return whether one awaits the next call.
+
+        One scan can miss a file that is being renamed, so a part is forgotten at the second miss.
+        """
+        present = set(map(Version.of, pending.values()))
+        for version, early in list(self._parts.items()):
+            if early.is_missing and version not in present:
+                del self._parts[version]
+            early.is_missing = version not in present
+        return any(early.is_missing for early in self._parts.values())
+
+    def forget(self, lost: Collection[Digest]) -> None:
+        self._parts = {version: early for version, early in self._parts.items() if early.part.digest not in lost}
