@@ -4,6 +4,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -154,17 +155,16 @@ def test_no_idle_connection_is_used_after_a_silence(store: Store, bucket: Bucket
         together.wait()
         return answer()
 
-    def forgotten(asked: Asked, answer: Callable[[], Reply]) -> Reply:
-        return silence(asked, answer) if threading.current_thread() in handlers else answer()
+    def use_three_connections() -> None:
+        store.gate.fail(3, opened)
+        with ThreadPoolExecutor(3) as callers:
+            list(callers.map(bucket.delete, "abc"))
 
-    store.gate.fail(3, opened)
-    callers = [threading.Thread(target=bucket.delete, args=("a",)) for _ in range(3)]
-    for caller in callers:
-        caller.start()
-    for caller in callers:
-        caller.join()
-    store.gate.rule = forgotten
+    use_three_connections()
+    store.gate.fail(1, silence)
     assert bucket.stat("a") is None
+    use_three_connections()
+    assert len(set(handlers)) == 6
 
 
 def test_a_completion_gets_time_for_its_size(store: Store, bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
