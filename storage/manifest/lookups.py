@@ -40,6 +40,7 @@ from protocol.values import (
     memory_of,
 )
 from storage.manifest.migrations import KIND_PREFIX, WRITTEN_MS
+from storage.manifest.reader_cache import READER_CACHE_KIB, ReaderCache
 from storage.manifest.rows import (
     HOLDERS,
     HOLDING_COLUMNS,
@@ -58,7 +59,6 @@ from storage.manifest.rows import (
 KEYS_PER_STATEMENT = 256  # batches are powers of two, so that few distinct statements are prepared
 BUSY_SECONDS = 10.0  # a second process (spore verify) may hold the write lock for a moment
 LISTED_BYTES = 8 << 20  # each pruning lists its stream several times; half of this holds four busy databases
-READER_CACHE_KIB = 256  # every commit empties it; a lookup reads only a few pages, and the kernel caches the rest
 
 # Records.
 
@@ -196,9 +196,12 @@ class ManifestReader:
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
+        self._cache = ReaderCache()
         connection.create_function("crc32", 1, crc32, deterministic=True)
 
     def _rows(self, statement: str, *parameters: object) -> list[Row]:
+        if pragma := self._cache.resizing():
+            self._connection.execute(pragma)
         try:
             return self._connection.execute(statement, parameters).fetchall()
         except UnicodeEncodeError:
@@ -260,6 +263,7 @@ class ManifestReader:
         return self._values_by_key(_SHARERS_AMONG, digests, record_of, lambda record: record.digest, SHARERS_MAX)
 
     def checksums_of(self, digests: Collection[Digest]) -> dict[Digest, int]:
+        self._note_question(digests)
         return dict(self._rows_for_keys(_CHECKSUMS_OF, digests))
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
@@ -276,6 +280,8 @@ class ManifestReader:
     def stored(self, after: Digest, limit: int) -> StoredPage:
         count, last = self._rows(_STORED_END, after, limit)[0]
         next_after = last if count == limit else None  # a short page is the last one
+        if next_after is not None:
+            self._cache.note_pass()
         found = self._rows(_STORED, after, last or b"")
         rows = [(digest, origin, kind, holders_of(held)) for digest, origin, kind, held in found]
         return StoredPage(sorted(rows), next_after)
@@ -286,11 +292,17 @@ class ManifestReader:
 
     def stats_of(self, digests: Collection[Digest]) -> list[tuple[Digest, str, int, int, int]]:
         """Return (digest, path, inode, size, mtime) for the local files of these digests, up to a row limit."""
+        self._note_question(digests)
         return list(self._rows_for_keys(_STATS_OF, digests))
 
     def stats_at(self, paths: Collection[str]) -> set[tuple[str, int, int, int]]:
         """Return (path, inode, size, mtime) as recorded for these paths. An inode above 2**63 is negative here."""
         return set(self._rows_for_keys(_STATS_AT, paths))
+
+    def _note_question(self, digests: Collection[Digest]) -> None:
+        """A question about many digests is one page of an audit of a whole store."""
+        if len(digests) >= KEYS_PER_STATEMENT:
+            self._cache.note_pass()
 
     def _any_between[Key: (str, bytes)](self, statement: str, keys: Collection[Key]) -> bool:
         """Return whether any row is in the range of the keys, which saves a lookup per key if none is.

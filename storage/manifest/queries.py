@@ -39,6 +39,7 @@ from protocol.values import (
 )
 from protocol.wire.codec import pack_value
 from storage.manifest.migrations import KIND_PREFIX, WRITTEN_MS
+from storage.manifest.reader_cache import ReaderCache
 from storage.manifest.rows import (
     HOLDERS,
     PLACE_COLUMNS,
@@ -228,6 +229,7 @@ class Queries:
 
     def __init__(self, connection: aiosqlite.Connection) -> None:
         self._connection = connection
+        self.cache = ReaderCache()
         self._sums: dict[object, tuple[float, list[Row], list[Row]]] = {}  # by query: expiry, data version, result
         self._large_held: tuple[int, int] | None = None
 
@@ -399,6 +401,7 @@ class Queries:
 
     async def unrecorded_places(self) -> list[Place]:
         """Return the locations of users' own files whose content matches no live version."""
+        self.cache.note_pass()
         return await self._places(_UNRECORDED)
 
     async def recorded(self, digests: Collection[Digest]) -> frozenset[Digest]:
@@ -430,6 +433,8 @@ class Queries:
 
     async def _rows(self, statement: str, parameters: Iterable[object] = ()) -> list[Row]:
         try:
+            if pragma := self.cache.resizing():
+                await self._connection.execute_fetchall(pragma)
             return cast(list[Row], await self._connection.execute_fetchall(statement, parameters))
         except UnicodeEncodeError:
             return []  # invalid UTF-8 matches no row

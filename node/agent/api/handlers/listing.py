@@ -193,6 +193,8 @@ def _first_names(listed: list[Listed], limit: int) -> list[Listed]:
 async def _files(queries: Queries, pattern: str, after: str, limit: int) -> list[Listed]:
     """List file artifacts only, skipping the ranges of directory and internal records that sort between them."""
     files: list[Listed] = []
+    if after:
+        queries.cache.note_pass()
     while len(files) < limit:
         page = await queries.list_artifacts(pattern, limit=limit, after=after)
         kinds = [each.record.name.partition("/")[0] for each in page]

@@ -183,6 +183,7 @@ class RiskHandler:
         there = {*self.agent.core.members.alive, self.agent.node}
         after: int | None = 0
         while after is not None:
+            self.agent.manifest.queries.cache.note_pass()
             page, after = await self.agent.manifest.queries.held_by_few(after, there, few, asked)
             found = self._doubtful(page)
             for batch in batched(found, ROWS_BETWEEN_TURNS, strict=False):
