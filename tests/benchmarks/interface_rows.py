@@ -111,8 +111,9 @@ ROWS = {
         cli("get file/source -o {out}", ALL),
         cli("get file/source/{file} -o {out}"),
         cli("put {source} --wait 1", ALL, PLAYER, scenes.change_files),
-        python("spore.read('file/source/{file}')"),
+        python("spore.read('file/source/{file}')", before=scenes.await_assembly),
         python("spore.put('{source}', wait=1)", ALL, PLAYER, scenes.change_files),
+        files("ten new files reach the plain directories", scenes.deliver_to_directory, scenes.await_assembly),
     ],
     "mirror": [
         cli("mirror {source}/ trainer:copy --once", ALL, PLAYER, scenes.change_files),

@@ -139,6 +139,7 @@ def fill_directory(stage: Stage) -> None:
 def fill_put_directory(stage: Stage) -> None:
     fill_directory(stage)
     stage.spore(PLAYER, "put", stage.source, "--wait", 1)
+    await_assembly(stage)
 
 
 def fill_watch(stage: Stage) -> None:
@@ -154,6 +155,20 @@ def fill_mirror(stage: Stage) -> None:
 def change_files(stage: Stage) -> None:
     for _ in range(CHANGES):
         stage.write(stage.source / f"new-{next(stage.numbers)}.sgf")
+
+
+def await_assembly(stage: Stage) -> None:
+    """Wait for both nodes' plain directories. An agent starts on them after a pause, which would seem to be rest."""
+    wanted = len(os.listdir(stage.source))
+    for node in stage.fleet.nodes.values():
+        folder = node.root / stage.source.name
+        wait_until(lambda at=folder: at.exists() and len(os.listdir(at)) == wanted, "it is assembled", every=0.25)
+
+
+def deliver_to_directory(stage: Stage) -> None:
+    change_files(stage)
+    stage.spore(PLAYER, "put", stage.source, "--wait", 1)
+    await_assembly(stage)
 
 
 def deliver_to_watch(stage: Stage) -> None:
