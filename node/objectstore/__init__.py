@@ -7,6 +7,7 @@
 - `directory` implements the part of it that `--to DIRECTORY` needs.
 - `uploads` does resumable uploads, `copies` server-side copies, and `comparison` content checks.
 - `pool` runs the large requests of all files, and adapts their number to the link.
+- `checksums` frames a body with a CRC, for the stores that verify one.
 - `features` tests which optional features a store has.
 - `session` calls an SDK until the store answers, and `transport` sends the SDK's requests within the rate limits.
 """

@@ -138,6 +138,7 @@ def s3_client(location: Location, transport: Transport, anonymous: bool) -> Any:
         settings.load_credentials(transport.control)
     client = new_client(settings.session, transport, settings.endpoint, settings.addressing, anonymous)
     client.meta.events.register("before-call", partial(_add_options, location))
+    client.meta.events.register("before-sign.s3.UploadPart", _sign_for_trailer)
     client.meta.events.register("choose-signer.s3", _choose_signer)
     client.meta.events.register("response-received", _note_region)
     return client
@@ -153,7 +154,7 @@ def new_session(**fixed: str | None) -> Any:
 
 
 def new_client(session: Any, transport: Transport, endpoint: str | None, addressing: str, unsigned: bool) -> Any:
-    """Return a client that adds no hash and no checksum: Content-MD5 protects a body, and every store accepts it."""
+    """Return a client that adds no hash and no checksum. spore chooses one that the store verifies."""
     config = Config(
         signature_version=UNSIGNED if unsigned else None,
         s3={"addressing_style": addressing, "payload_signing_enabled": False, "use_accelerate_endpoint": False},
@@ -212,6 +213,12 @@ def _add_options(location: Location, model: Any, params: Any, **_: object) -> No
         headers["x-amz-request-payer"] = "requester"
     if model.name == "ListObjectsV2" and ".amazonaws.com" in params["url"]:  # other stores may reject this header
         headers["x-amz-optional-object-attributes"] = "RestoreStatus"
+
+
+def _sign_for_trailer(request: Any, **_: object) -> None:
+    """Have botocore sign a body that the transport frames, as if botocore added the trailer itself."""
+    if "x-amz-trailer" in request.headers:
+        request.context["checksum"] = {"request_algorithm": {"in": "trailer"}}
 
 
 def _choose_signer(signature_version: object, **_: object) -> str | None:

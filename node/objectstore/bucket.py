@@ -36,7 +36,6 @@ MD5 = "sporemd5"  # a metadata key, for stores and encryption modes whose ETag i
 LABEL_BYTES = 12  # the label identifies the content of a multipart upload
 COMMON_PARTS_MAX = 1_000  # every store allows as many: https://www.scaleway.com/en/docs/s3-multipart-upload
 CONTENT_TYPE = {"content-type": "application/octet-stream"}
-READ_BYTES = PIECE_BYTES // 4  # a read waits for all of its bytes, and a slow download must still show progress
 SMALL_BYTES_MAX = 256 << 20  # the largest object that `get` reads into memory
 _NAME = re.compile(r"[a-z][a-z0-9]*")  # metadata keys: Azure rejects dashes, and proxies drop headers with underscores
 
@@ -182,10 +181,12 @@ class Bucket(ABC):
         def receive(response: Any) -> None:
             nonlocal at
             self._check_range(info, at, last, request)
+            allowed = 0
             while at <= last:
-                allowed = self.control.download_pace(min(READ_BYTES, last + 1 - at))
-                if not (piece := response.read(allowed)):
+                allowed = allowed or self.control.download_pace(min(PIECE_BYTES, last + 1 - at))
+                if not (piece := response.read1(allowed)):
                     raise BucketUnavailableError("its response is truncated")
+                allowed -= len(piece)
                 unretried(write, memoryview(piece))
                 self.control.count(received_bytes=len(piece))
                 at += len(piece)

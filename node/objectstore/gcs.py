@@ -45,6 +45,7 @@ NONE = (
 class Gcs(S3):
     META = "x-goog-meta-"
     ACCEPTS_GZIP = True
+    verifies_crc = False  # it takes its CRC32C only in a header
 
     def connect(self) -> Any:
         env = self._transport.env

@@ -35,7 +35,8 @@ from node.objectstore.bucket import (
     etag_of,
     seconds_in,
 )
-from node.objectstore.session import Body, Request, seconds_of
+from node.objectstore.checksums import trailer_headers
+from node.objectstore.session import Body, Checksum, Request, seconds_of
 from node.objectstore.values import (
     BucketDeniedError,
     BucketError,
@@ -44,6 +45,7 @@ from node.objectstore.values import (
     ObjectConflictError,
     ObjectMissingError,
     Replaces,
+    RequestAbortedError,
     UnsupportedRequestError,
     UploadDiscardedError,
 )
@@ -54,12 +56,14 @@ LABEL_SIZES = (77, 78)  # of the part with the label: the second if the real las
 EXTRA_PARTS = (10_000, 9_999, 9_998, 9_997)
 PADDING_BYTES_MAX = 4096  # per extra part, whose size encodes 12 bits
 COPY_BYTES_MAX = 1 << 30  # per request: the permitted 5 GB would exceed the timeout; 5 TiB needs 5,120 parts
+PROBED_BYTES_MIN = 64 << 20  # the MD5 of a smaller upload takes less time than the test for CRCs
 UPLOAD_PAGES_MAX = 10  # of 1,000 unfinished uploads each; a later one is not resumed
 ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
 TIERING_SECONDS = 90 * 86_400  # Intelligent-Tiering may archive an object of this age, and a listing does not show it
 MARKERS = ("ContinuationToken", "KeyMarker", "UploadIdMarker", "VersionIdMarker", "PartNumberMarker")
 # Only spore writes such a key, so an upload to it needs no label. A lost response may leave one without any part.
 _STREAM_PART = re.compile(rf"(^|/){re.escape(STREAMS)}[^/]+/{PARTS}[0-9a-f]+$")
+_ABOUT_CHECKSUMS = re.compile("(?i): 400 .*(checksum|crc32)")  # stores have no common code for that
 _MD5 = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
 
 
@@ -68,6 +72,7 @@ class S3(Bucket):
     # These are learned from the store's responses.
     takes_conditions = True
     takes_extra_parts = True
+    verifies_crc: bool | None = None  # whether it verifies a CRC after a part; None until that was tested
     quotes_etags = True  # Ceph 16 rejects every write whose If-Match has quotes
 
     def connect(self) -> Any:
@@ -212,6 +217,8 @@ class S3(Bucket):
         request = Request("POST", key, self._new_object(metadata) | CONTENT_TYPE)
         upload: str = self._call(request, "create_multipart_upload")["UploadId"]
         try:
+            if self.verifies_crc is None and sum(size for _, size in plan.ranges) >= PROBED_BYTES_MIN:
+                self.verifies_crc = self._probe_crc(key, upload, plan)
             is_opaque = not self._put_label(key, upload, len(plan.ranges), _label_part(plan))
         except BucketError as error:
             if error.status:  # rejected: no later attempt would find this upload
@@ -229,6 +236,23 @@ class S3(Bucket):
                 self.takes_extra_parts = False
         return upload
 
+    def _probe_crc(self, key: str, upload: str, plan: Plan) -> bool:
+        """Return whether the store accepts the label with a right CRC, and rejects it with a wrong one.
+
+        Some stores ignore the CRC, or store the framing as content. The real label then replaces that part.
+        """
+        label = Body.of(_label_part(plan), paced=False)
+        for checksum in (Checksum.CRC, Checksum.WRONG_CRC):
+            body = replace(label, checksum=checksum)
+            request = Request("PUT", key, trailer_headers(body), body, is_probe=True)
+            try:
+                self._call(request, "upload_part", UploadId=upload, PartNumber=len(plan.ranges))
+            except RequestAbortedError:
+                raise
+            except BucketError as error:
+                return checksum is Checksum.WRONG_CRC and error.status == 400
+        return False
+
     def _put_label(self, key: str, upload: str, number: int, content: bytes) -> bool:
         """Upload a part that is not content. Return whether its ETag is its MD5."""
         body = Body.of(content, paced=False)
@@ -243,7 +267,11 @@ class S3(Bucket):
         return found
 
     def put_part(self, key: str, upload: str, number: int, body: Body) -> Part:
-        request = Request("PUT", key, body_headers(body, body.md5()), body)
+        if self.verifies_crc and body.paced:
+            body = replace(body, checksum=Checksum.CRC)
+            request = Request("PUT", key, trailer_headers(body), body)
+        else:
+            request = Request("PUT", key, body_headers(body, body.md5()), body)
         return Part(body.size, _etag_in(self._call(request, "upload_part", UploadId=upload, PartNumber=number)))
 
     def complete(
@@ -259,8 +287,10 @@ class S3(Bucket):
         except BucketError as error:
             if error.store_code == "ConditionalRequestConflict":  # the upload must be restarted
                 self.abort_upload(key, upload)
-            if error.store_code not in ("InvalidPart", "InvalidPartOrder"):
+            needs_crcs = _ABOUT_CHECKSUMS.search(str(error))
+            if error.store_code not in ("InvalidPart", "InvalidPartOrder") and not needs_crcs:
                 raise
+            self.verifies_crc = False  # the store may demand that a completion repeats them, which AWS does not
             with suppress(UnsupportedRequestError, BucketDeniedError):
                 if EXTRA_PARTS[0] in self.parts(key, upload):
                     self.takes_extra_parts = False

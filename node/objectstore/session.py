@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
+from enum import Enum, auto
 from functools import partial
 from typing import Any, Protocol
 
@@ -52,7 +53,8 @@ RELOAD_SECONDS = 30.0  # a denial reloads credentials of this age, since the use
 
 PERMANENT_STATUSES = {501, 505, 506, 507, 508, 510, 511}  # a missing feature, a wrong setup or a full store
 TRANSIENT_STATUSES = {307, 408, 429, *range(500, 600)} - PERMANENT_STATUSES  # gateways have their own, such as 524
-DAMAGE_CODES = {"BadDigest", "Md5Mismatch", "IncompleteBody"}
+THROTTLING_STATUSES = {429, 503}  # GCS and R2 use the first, and S3 and Azure the second
+DAMAGE_CODES = {"XAmzContentChecksumMismatch", "BadDigest", "Md5Mismatch", "IncompleteBody"}
 # A completion or a copy sends the status 200 before its work, so only the code shows that its failure is transient.
 TRANSIENT_CODES = re.compile(
     "SlowDown.*|Internal(Server)?Error|ServiceUnavailable|(Server)?Busy|TooManyRequests|(Request|Gateway)Timeout"
@@ -68,12 +70,21 @@ for _library in ("azure", "botocore", "google", "msal", "urllib3"):  # spore rep
     logging.getLogger(_library).setLevel(logging.CRITICAL)
 
 
+class Checksum(Enum):
+    """How the store verifies a body."""
+
+    MD5 = auto()  # in a header
+    CRC = auto()  # after the content; see `checksums`
+    WRONG_CRC = auto()  # to test whether the store verifies it
+
+
 @dataclass(slots=True)
 class Body:
     source: Source
     first: int
     size: int
     paced: bool = True  # object content is rate limited and counted; labels are not
+    checksum: Checksum = Checksum.MD5
 
     @classmethod
     def of(cls, content: bytes | Body, paced: bool = True) -> Body:
@@ -122,6 +133,7 @@ class Request:
     accepts_gzip: bool = False  # proxies modify that header, so it is not signed
     work_bytes: int = 0  # the store joins or copies them before it answers
     is_unguarded: bool = False  # it replaces or deletes an object without a condition that the store enforces
+    is_probe: bool = False  # it tests a feature, so a rejection or a silence is an answer, and is not repeated
     silences: int = 0  # the attempts that have timed out
     reply: Reply = Reply()
     redirected: bool = False  # the response comes from the target of a redirect
@@ -196,6 +208,10 @@ class Session:
                 is_reloaded = True
             except BucketUnavailableError as error:
                 control.check()
+                if request.is_probe:
+                    raise
+                if request.reply.status in THROTTLING_STATUSES:
+                    control.pool.throttled()
                 if not failures or request.headers is not headers:  # progress of a download resets the backoff
                     failing_since, failures = time.monotonic(), 0
                 failures += 1
@@ -205,7 +221,7 @@ class Session:
                 self._pause(request, error, failures, left_seconds)
             except BucketError as error:
                 damages += 1
-                if error.store_code not in DAMAGE_CODES or damages == DAMAGES_MAX:
+                if error.store_code not in DAMAGE_CODES or damages == DAMAGES_MAX or request.is_probe:
                     raise
             control.count(retries=1)
 

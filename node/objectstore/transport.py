@@ -21,12 +21,15 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 
 from node.base.host.proxy import parse_proxy, proxy_url
 from node.base.host.send_queue import SendQueue
+from node.base.host.tls_records import BulkSocket
 from node.base.host.trust_store import client_context, fallback_authorities
+from node.objectstore.checksums import with_trailer
 from node.objectstore.session import (
     CURRENT,
     PIECE_BYTES,
     TRANSIENT_STATUSES,
     Body,
+    Checksum,
     Reply,
     Request,
     seconds_of,
@@ -193,7 +196,10 @@ class Transport:
 
     def _opened(self, body: Body | None, content: bytes | None, connection: _Connection) -> object:
         self.control.watch(connection.sock)
-        return self._paced(body, connection) if body else content
+        if body is None:
+            return content
+        slices = self._paced(body, connection)
+        return slices if body.checksum is Checksum.MD5 else with_trailer(body, slices)
 
     def _paced(self, body: Body, connection: _Connection) -> Iterator[memoryview]:
         pieces, control = body.pieces(), self.control
@@ -232,6 +238,7 @@ class Transport:
         if not self.ca_bundle and (more := self.env.get("REQUESTS_CA_BUNDLE")):
             with suppress(OSError):  # the variable may be meant for another program
                 context.load_verify_locations(**_authorities(more))
+        context.sslsocket_class = BulkSocket
         return context
 
 

@@ -54,7 +54,7 @@ LAYERS = {
     "storage": """
         portable
         presence
-        files mounts errors checkouts processes
+        files mounts errors checkouts processes thread_priority
         archive
         wal manifest blobstore segments snapshots
         offline_disk

@@ -15,8 +15,8 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "accepts a stream while another thread still has its last chunks",
         "storage/blobstore/hashing.py",
-        "            thread.join()  # another thread may still have the last chunks\n",
-        "            pass\n",
+        "            thread.join()\n    finally:\n",
+        "            pass\n    finally:\n",
         "-x tests/storage/blobstore/test_spooling.py",
     ),
     Mutant(

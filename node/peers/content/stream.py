@@ -13,7 +13,8 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from node.peers.content.tls_socket import RECORD_BYTES, TlsSocket
+from node.base.host.tls_records import RECORD_BYTES
+from node.peers.content.tls_socket import TlsSocket
 from protocol.errors import Code, Reason, SporeError, code_in, code_of
 
 PIECE_BYTES = 256 << 10  # a tunnel forwards this much in one direction before it serves the other

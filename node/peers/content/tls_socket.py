@@ -1,7 +1,6 @@
 """TLS on a non-blocking bulk socket, with few wakeups and no copy under the GIL.
 
-OpenSSL reads and writes the socket itself. One call encrypts and sends a whole chunk without the GIL. Reading takes one
-call per 16 KiB record (cpython#81536), so that loop is as short as possible. A reader of many bytes is woken once.
+OpenSSL reads and writes the socket itself. One call encrypts and sends a whole chunk without the GIL.
 """
 
 import select
@@ -12,13 +11,10 @@ from contextlib import suppress
 from typing import Any
 
 from node.base.host.send_queue import SendQueue
+from node.base.host.tls_records import RecordReader, await_event
 from node.peers.pki.tls import CheckedContext
 
-RECORD_BYTES = 16 << 10  # the maximum payload of a TLS record
 _CORKED_BYTES_MIN = 128 << 10  # a cork holds up to 64 KiB back, which must not fill half of `limit_unsent`
-_GATHERED_BYTES = 512 << 10  # a large read sleeps until this much has arrived
-_BEGUN_BYTES = RECORD_BYTES + 512  # this much of the expected data may already be buffered as a partial record
-_GATHER_MS = 100  # wait for a large read; then take what has arrived, so that a slow peer shows progress
 _DELIVERY = struct.Struct("=120xQ32xQQQ")  # tcpi_bytes_acked, tcpi_delivery_rate, tcpi_busy_time, tcpi_rwnd_limited
 _BUSY_AT, _TCP_INFO_BYTES = 168, 192  # offset of tcpi_busy_time, tcpi_rwnd_limited; size of struct tcp_info
 _ROUND_TRIP = struct.Struct("=68xI")  # tcpi_rtt, in microseconds
@@ -35,13 +31,12 @@ class TlsSocket:
         tolerate_loss(sock)
         sock.setblocking(False)
         self._sock = context.wrap_socket(sock, server_side, do_handshake_on_connect=False)
-        # The C object below `SSLSocket.read`, whose two Python frames per record would double the time under the GIL.
         self._tls: Any = self._sock._sslobj  # type: ignore[attr-defined]
         if self._tls is None:
             self._sock.close()
             raise ConnectionResetError("the connection was closed before its handshake")
         self._queue = SendQueue()
-        self._read_error: OSError | None = None  # raised after the data before it was returned
+        self._records = RecordReader(self._sock)
         self._acked_bytes, self._busy_seconds = 0, 0.0  # at the last call of `delivered`
         self._is_local: bool | None = None
         self.certificate: bytes | None = None  # the peer's, after the handshake
@@ -79,50 +74,11 @@ class TlsSocket:
 
     def read_into(self, view: memoryview) -> int:
         """Decrypt the records that have arrived into the view. If this returns 0, call `take` to wait for more."""
-        if self._read_error is not None:
-            raise self._read_error
-        count, size, read = 0, len(view), self._tls.read
-        try:
-            while count < size and (got := read(RECORD_BYTES, view[count:])):
-                count += got
-        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
-            return count
-        except ssl.SSLEOFError, ssl.SSLZeroReturnError:
-            pass
-        except OSError as error:
-            self._read_error = error
-            if not count:
-                raise
-        if size and not count:
-            raise EOFError  # only after all earlier data was returned
-        return count
+        return self._records.read_into(view)
 
     def take(self, due_bytes: int, timeout_seconds: float) -> None:
         """Wait for data. `due_bytes` is how much the caller needs."""
-        if due_bytes <= 2 * _BEGUN_BYTES or not self._gather(min(due_bytes - _BEGUN_BYTES, _GATHERED_BYTES)):
-            self._wait(select.POLLIN, timeout_seconds)
-
-    def _gather(self, count_bytes: int) -> bool:
-        """Sleep until this many bytes have arrived or the connection ends; False if that takes long.
-
-        `poll` honours SO_RCVLOWAT (socket(7)). Without this option, the thread wakes for each packet.
-        """
-        with suppress(OSError):
-            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count_bytes)
-            try:
-                return self._poll(select.POLLIN, _GATHER_MS)
-            finally:
-                self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-        return False
-
-    def _wait(self, event: int, timeout_seconds: float) -> None:
-        if not self._poll(event, timeout_seconds * 1000):
-            raise TimeoutError("timed out")
-
-    def _poll(self, event: int, milliseconds: float) -> bool:
-        waiting = select.poll()
-        waiting.register(self._sock, event)
-        return bool(waiting.poll(milliseconds))
+        self._records.take(due_bytes, timeout_seconds)
 
     def send(self, view: memoryview, timeout_seconds: float) -> None:
         self._queue.recent_bytes += len(view)
@@ -140,7 +96,7 @@ class TlsSocket:
             try:
                 view = view[self._tls.write(view) :]
             except ssl.SSLWantWriteError:  # OpenSSL continues where it stopped, if given the same data (SSL_write(3))
-                self._wait(select.POLLOUT, timeout_seconds)
+                await_event(self._sock, select.POLLOUT, timeout_seconds)
             except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:
                 raise BrokenPipeError("the other side closed the connection") from error
 

@@ -1,5 +1,7 @@
 """Object stores over TLS, with a test certificate, and through a proxy."""
 
+import random
+import re
 import socket
 from pathlib import Path
 
@@ -7,7 +9,7 @@ import pytest
 
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import BucketDeniedError, RequestControl
+from node.objectstore.values import BucketDeniedError, Info, RequestControl
 from tests.support.clusters.transfers import MIB, Command, contents_of, fill, some_files
 from tests.support.servers.buckets import CLOSED, s3_store
 from tests.support.servers.tls import new_certificate, relay, serving
@@ -69,3 +71,33 @@ def test_a_rejection_before_the_end_of_the_body_is_read(certificate: Path) -> No
             pytest.raises(BucketDeniedError),
         ):
             bucket.put("key", bytes(32 * MIB))
+
+
+@pytest.mark.main
+def test_a_download_survives_a_cut_and_a_silence_and_then_keeps_its_connection(
+    certificate: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.objectstore.timeouts.SILENT_SECONDS", 1.0)
+    content = random.Random(3).randbytes(5 * MIB + 1)
+    connections: list[list[int]] = []
+
+    def answer(client: socket.socket) -> None:
+        connections.append(firsts := [])
+        end = {1: 2 * MIB, 2: 3 * MIB + 5}.get(len(connections))
+        while asked := re.search(rb"(?i)range: bytes=(\d+)-", client.recv(MIB)):
+            firsts.append(first := int(asked[1]))
+            sizes = first, len(content) - 1, len(content), len(content) - first
+            head = b"HTTP/1.1 206 OK\r\ncontent-range: bytes %d-%d/%d\r\ncontent-length: %d\r\n\r\n" % sizes
+            client.sendall(head + content[first:end])
+            if end == 2 * MIB:
+                return
+
+    received = bytearray()
+    with serving(answer, certificate) as port:
+        location = read_location("s3://b", f"https://127.0.0.1:{port}", "us-east-1")
+        with open_bucket(location, None, CLOSED | {"AWS_CA_BUNDLE": str(certificate)}, anonymous=True) as bucket:
+            for _ in range(2):
+                bucket.read(Info("key", len(content), "etag"), received.extend)
+    assert received == 2 * content
+    assert connections[:2] == [[0], [2 * MIB]]
+    assert connections[2:] == [[3 * MIB + 5, 0]]

@@ -54,6 +54,7 @@ pytestmark = pytest.mark.system
 
 LARGE = random.Random(1).randbytes(2 * PART_BYTES + 12_345)
 ALL = Features(conditions=True, metadata=True, copies=True, upload_listing=True)
+VERIFYING_CRCS = ("garage", "seaweedfs")
 FEATURES = {
     "garage": replace(ALL, conditions=False),
     "rclone": replace(ALL, conditions=False),
@@ -169,6 +170,20 @@ def check_resumption(store: Store, url: str) -> None:
         assert bucket.unfinished("") == []
 
 
+def check_crcs(store: Store, url: str) -> bool:
+    """Upload with the test for CRCs, and return its result. A part that is damaged on its way must be rejected."""
+
+    def damaged(asked: Asked, forward: Callable[[], Reply]) -> Reply:
+        asked.body = asked.body[:500] + bytes([asked.body[500] ^ 1]) + asked.body[501:]
+        return forward()
+
+    store.gate.fail(1, damaged, lambda asked: asked.size > PART_BYTES - 1)
+    with store.open(url) as bucket, patch.object(s3, "PROBED_BYTES_MIN", 0):
+        upload(bucket, "crc", InMemory(LARGE), "1")
+        assert ((bucket.get("crc") or "")[1], bucket.control.retries) == (LARGE, 1)
+        return bucket.verifies_crc
+
+
 def check_uploads_of_the_release(store: Store, url: str, folder: Path) -> None:
     """Release 0.2 labels an upload with part 10,000. Ceph cannot complete that upload, and the others resume it."""
     with closing(opened(str(fill(folder, {"old": LARGE}) / "old"), login_access())) as source:
@@ -197,6 +212,7 @@ def test_a_real_server_keeps_the_contract(name: str, tmp_path: Path) -> None:
         check_versions(store, url)
         check_streams(store, url)
         check_resumption(store, url)
+        assert check_crcs(store, url) == (name in VERIFYING_CRCS)
         check_uploads_of_the_release(store, url, tmp_path / "released")
         with open_bucket(read_location(url, region="eu-west-9"), env=store.env) as bucket:
             assert bucket.stat("a") is not None

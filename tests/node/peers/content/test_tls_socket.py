@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from node.peers.content import tls_socket
+from node.base.host import tls_records
+from node.base.host.tls_records import RECORD_BYTES
 from node.peers.content.stream import Stream, Timeouts
-from node.peers.content.tls_socket import RECORD_BYTES, TlsSocket
+from node.peers.content.tls_socket import TlsSocket
 from node.peers.pki.tls import CheckedContext, IdentityContexts
 from tests.support.components.net import GENEROUS_SECONDS, issuer_identity, joined
 
@@ -74,7 +75,7 @@ class Counting(TlsSocket):
 def test_a_large_read_neither_wakes_per_packet_nor_waits_for_extra_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
-    monkeypatch.setattr(tls_socket, "_GATHER_MS", int(2_000 * GENEROUS_SECONDS))
+    monkeypatch.setattr(tls_records, "_GATHER_MS", int(2_000 * GENEROUS_SECONDS))
     (here, there), content = two_nodes(tmp_path), os.urandom(size)
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
         ours = Counting(here.client(["x"]), socket.create_connection(listener.getsockname()), server_side=False)
