@@ -162,7 +162,7 @@ class Buckets:
                 why = reason_of(error) if uploads.has(record) else why
         return why
 
-    async def range_reader(self, record: Record) -> Callable[[int, memoryview], Awaitable[None]] | None:
+    async def range_reader(self, record: Record, read: Callable[..., None]) -> Callable[..., Awaitable[None]] | None:
         """Return `BucketStreams.range_reader` of the first bucket that has a part.
 
         Raises ApiError if such a bucket is unavailable, because `fetch` would download the whole part again once it is
@@ -171,8 +171,8 @@ class Buckets:
         outage = NO_REASON
         for uploads in self.taking(record):
             try:
-                if (read := await uploads.streams.range_reader(record)) is not None:
-                    return read
+                if (bound := await uploads.streams.range_reader(record, read)) is not None:
+                    return bound
             except (SporeError, OSError) as error:
                 if code_of(error) is Code.BUCKET_UNAVAILABLE and uploads.has(record):
                     outage = reason_of(error)

@@ -16,6 +16,7 @@ from node.objectstore.locations import FILE
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketUnusableError, InMemory, RequestControl
 from protocol.fleet import ExternalStorage
+from protocol.links.concurrency import REQUESTS_MAX
 from protocol.links.egress import Flow
 from protocol.placement.prices import bucket_site
 from protocol.values import Record, State
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from node.context.context import AgentContext
 
 RETRY_SECONDS = 5.0  # retrying an unresponsive store; then another node takes over, and uploaded parts are kept
-THREADS_MAX = 512  # created on demand; each file in progress takes one, and each pass has up to 64 files
+THREADS_MAX = 8 * REQUESTS_MAX  # more than all files that wait for the pool, so a lease finds one; created on demand
 
 
 class BucketIo:

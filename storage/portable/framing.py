@@ -73,10 +73,13 @@ class FramedConnection(ABC):
             size = line["bytes"]
             if len(buffer) < size:
                 buffer = memoryview(bytearray(size))
-            block = buffer[:size]
-            if self._incoming.readinto(block) != size:
-                raise self.gone()
-            yield block
+            yield self.read_block(buffer[:size])
+
+    def read_block(self, block: memoryview) -> memoryview:
+        """Fill a buffer with the bytes that the last line has announced, and return it."""
+        if self._incoming.readinto(block) != len(block):
+            raise self.gone()
+        return block
 
     def receive(self) -> dict[str, Any]:
         """Return the next line, or raise it if it is an error."""

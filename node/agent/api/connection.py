@@ -17,6 +17,7 @@ from blake3 import blake3
 
 from node.agent.api.content import Content
 from node.agent.api.passed_files import PassedContent, spans_of
+from node.agent.api.unordered import Placed
 from node.base.host.tasks import cancel_and_wait
 from node.base.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX, widen
 from node.base.ipc.errors import EXIT_USAGE, ApiError, CommandError
@@ -282,17 +283,18 @@ class Connection:
         finally:
             await _close(rows)
 
-    async def _stream_out(self, request_id: Id, facts: JsonObject, blocks: AsyncIterator[bytes]) -> None:
+    async def _stream_out(self, request_id: Id, facts: JsonObject, blocks: AsyncIterator[bytes | Placed]) -> None:
         """Send the metadata line, then each block preceded by a line with its size, then a final line."""
         try:
             widen(self._writer.get_extra_info("socket"))
             self._writer.transport.set_write_buffer_limits(0)  # a drain then sends all, so a block may be reused
             self._send({"id": request_id, "more": True, "answer": facts})
             async for block in blocks:
-                self._send({"id": request_id, "more": True, "bytes": len(block)})
+                content, place = (block.content, {"at": block.offset}) if isinstance(block, Placed) else (block, {})
+                self._send({"id": request_id, "more": True, "bytes": len(content), **place})
                 self._flush()
                 if not self._writer.is_closing():
-                    self._writer.write(memoryview(block))  # a view, so that only what does not fit is copied
+                    self._writer.write(memoryview(content))  # a view, so that only what does not fit is copied
                 await self._drain()
             self._send({"id": request_id})
         finally:

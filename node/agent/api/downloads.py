@@ -5,7 +5,7 @@ arriving there anyway, or if only a relay, SSH or an upload reaches a holder.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from typing import NamedTuple
 
@@ -13,6 +13,9 @@ from node.agent.agent import Agent
 from node.agent.api.artifacts import stream_and_close
 from node.agent.api.extent_reader import Block, ExtentReader, Fill
 from node.agent.api.reader import open_copy
+from node.agent.api.skipping import chunks_without
+from node.agent.api.unordered import Placed, unordered_chunks
+from node.backup.streams.downloads import read_chunks, read_into
 from node.base.ipc.errors import as_api_error
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import SporeError
@@ -39,11 +42,16 @@ class Downloads:
         extents = [Extent(record, *span) for span in spans]
         if self.is_direct(record):
             return Download(await begun(self.reader.stream(extents)), is_verified=True)
-        if client_verifies and (fill := await self._from_bucket(record)) is not None:
+        if client_verifies and (fill := await self._fill_from_bucket(record)) is not None:
             return Download(await begun(self.reader.stream(extents, fill)), is_verified=False)
         copy = await open_copy(self._agent, record, early=True)
         is_whole = list(spans) == [(0, record.size)]
         return Download(copy.chunks() if is_whole else stream_and_close(copy, spans), is_verified=True)
+
+    async def open_unordered(self, record: Record, skipped: Sequence[Span]) -> AsyncGenerator[Placed] | None:
+        """Begin to read the chunks that are not within `skipped`, or return None unless a bucket is their source."""
+        read = await self._from_bucket(record, read_chunks)
+        return None if read is None else unordered_chunks(read, chunks_without(record.size, skipped))
 
     def is_direct(self, record: Record) -> bool:
         """Whether `open` would read from the holders."""
@@ -58,11 +66,14 @@ class Downloads:
         others = (each for each in self._agent.manifest.versions(record.name) if each.digest != record.digest)
         return any(self._agent.core.backlog.has_bytes(each.digest) for each in others)
 
-    async def _from_bucket(self, record: Record) -> Fill | None:
+    async def _from_bucket(self, record: Record, read: Callable[..., None]) -> Callable[..., Awaitable[None]] | None:
         core = self._agent.core
         if record.size <= CHUNK_BYTES or core.backlog.has_bytes(record.digest) or self.reader.is_remote(record):
             return None
-        read = await self._agent.external.buckets.range_reader(record)
+        return await self._agent.external.buckets.range_reader(record, read)
+
+    async def _fill_from_bucket(self, record: Record) -> Fill | None:
+        read = await self._from_bucket(record, read_into)
         if read is None:
             return None
 
@@ -71,16 +82,6 @@ class Downloads:
                 await read(offset, view)
 
         return fill
-
-
-def spans_without(size: int, skipped: Sequence[Span]) -> list[Span]:
-    """Return the ranges of `size` bytes that remain between ascending ranges."""
-    spans, at = [], 0
-    for start, end in (*skipped, (size, size)):
-        if at < start:
-            spans.append((at, start))
-        at = end
-    return spans
 
 
 async def begun(blocks: Blocks) -> Blocks:

@@ -1,7 +1,8 @@
-"""Downloads a part of a stream from a bucket into staging, where `BlobStore.open_staged` finds it. This blocks."""
+"""Downloads a part of a stream from a bucket: into staging, into a buffer, or chunk by chunk. This blocks."""
 
 import itertools
 import os
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 
@@ -12,6 +13,7 @@ from node.copying.mirror.endpoint.disk import sequential_writer
 from node.objectstore.values import Info
 from protocol.chunks import CHUNK_BYTES
 from protocol.links.concurrency import REQUESTS_MAX
+from protocol.links.ranges import Span
 from protocol.values import OfferItem, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.partials import ChunkedPartial
@@ -19,6 +21,8 @@ from storage.errors import NoSpaceError, WrongBytesError
 
 RANGE_BYTES_MIN, RANGE_BYTES_MAX = 8 << 20, 64 << 20  # each request costs a round trip, and delays other files
 _transfers = itertools.count(-1, -1)  # for space reservations; the core's transfer numbers are positive
+
+Deliver = Callable[[int, memoryview], None]  # takes a chunk and its offset; the chunk is valid until it returns
 
 
 def stage(blobstore: BlobStore, reader: StreamReader, target: BucketTarget, record: Record) -> None:
@@ -41,9 +45,40 @@ def stage(blobstore: BlobStore, reader: StreamReader, target: BucketTarget, reco
 
 
 def range_bytes(size: int) -> int:
-    """Return how much one request downloads, in whole chunks. Even the largest pool should have two rounds."""
-    chunks = size // (2 * REQUESTS_MAX * CHUNK_BYTES)
-    return min(RANGE_BYTES_MAX, max(RANGE_BYTES_MIN, chunks * CHUNK_BYTES))
+    """Return how much one request downloads. Even the largest pool should have two rounds."""
+    share_bytes = size // (2 * REQUESTS_MAX)
+    return min(RANGE_BYTES_MAX, max(RANGE_BYTES_MIN, share_bytes - share_bytes % RANGE_BYTES_MIN))
+
+
+def read_chunks(target: BucketTarget, info: Info, offsets: Sequence[int], deliver: Deliver) -> None:
+    """Download the chunks at ascending offsets, and deliver each from its request's thread. Raises BucketError."""
+    step = range_bytes(info.size)
+    spans: list[Span] = []
+    for offset in offsets:
+        continues = spans and spans[-1][1] == offset and offset % step
+        start = spans.pop()[0] if continues else offset
+        spans.append((start, min(info.size, offset + CHUNK_BYTES)))
+    target.bucket.control.pool.downloads.run(partial(_read_span, target, info, deliver), spans)
+
+
+def _read_span(target: BucketTarget, info: Info, deliver: Deliver, span: Span) -> None:
+    offset, end = span
+    chunk = memoryview(bytearray(CHUNK_BYTES))
+    filled = 0
+
+    def write(piece: memoryview) -> None:
+        nonlocal offset, filled
+        while piece:
+            count = min(len(piece), CHUNK_BYTES - filled)
+            chunk[filled : filled + count] = piece[:count]
+            piece = piece[count:]
+            filled += count
+            if filled == min(CHUNK_BYTES, end - offset):
+                deliver(offset, chunk[:filled])
+                offset += filled
+                filled = 0
+
+    target.read(info, write, offset, end)
 
 
 def read_into(target: BucketTarget, info: Info, offset: int, view: memoryview) -> None:

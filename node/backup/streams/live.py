@@ -603,17 +603,17 @@ class BucketStreams:
             task.add_done_callback(lambda done: (self._fetching.pop(record.key), done.cancelled() or done.exception()))
         await asyncio.shield(self._fetching[record.key])
 
-    async def range_reader(self, record: Record) -> Callable[[int, memoryview], Awaitable[None]] | None:
-        """Return a function that reads a part's unverified bytes at an offset, or None if it is no object of its own.
+    async def range_reader(self, record: Record, read: Callable[..., None]) -> Callable[..., Awaitable[None]] | None:
+        """Bind a function of `downloads` to a part's object, or return None if the part is no object of its own.
 
-        Both raise BucketError.
+        The bytes are unverified. Both raise BucketError.
         """
         key = part_key(record.digest)
         reader = await self._reader(called(record.name), fresh=False)
         if not reader.inventory.has(key, record):
             return None
         info = reader.inventory.objects[key]
-        return partial(self._read, record, downloads.read_into, self._uploads.sending.target, info)
+        return partial(self._read, record, read, self._uploads.sending.target, info)
 
     async def _read(self, record: Record, read: Callable[..., None], *arguments: object) -> None:
         try:

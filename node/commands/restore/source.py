@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from contextvars import ContextVar
@@ -16,12 +16,14 @@ from node.commands.restore.withheld import drop_withheld
 from node.commands.workflows.progress import Position, ProgressLine
 from protocol.chunks import digest_of
 from protocol.errors import Code
+from protocol.links.ranges import Span
 from storage.portable.destination import Block
 from storage.snapshots.entries import InvalidSnapshotError
 from storage.snapshots.index import Index, Part, parse_index
 from storage.snapshots.listing import PAGE_BYTES_MAX, Listing, Subset
 
 PARTS_AT_ONCE = 6  # hides the round trips of small parts; the agent splits a large part among its holders
+BUCKET_PARTS_AT_ONCE = 32  # the agent's pool decides how many of them are downloaded at once
 UNLISTED = "*"  # among missing paths, it stands for the files whose names are lost
 # Errors of this machine or of the request. An older snapshot or a part of this one would be a wrong answer to them.
 LOCAL_CODES = (
@@ -33,7 +35,7 @@ _FAILED: ContextVar[tuple[threading.Event, ...]] = ContextVar("failed", default=
 
 
 def in_threads[Item, Result](
-    work: Callable[[Item], Result], items: Iterable[Item], failed: threading.Event
+    work: Callable[[Item], Result], items: Iterable[Item], failed: threading.Event, at_once: int = PARTS_AT_ONCE
 ) -> list[Result]:
     """Work on several parts at once. The first failure, or Ctrl-C, sets `failed`, at which `work` must return early."""
     events = (*_FAILED.get(), failed)
@@ -47,7 +49,7 @@ def in_threads[Item, Result](
             raise
 
     failed.clear()
-    with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
+    with ThreadPoolExecutor(at_once) as threads:
         try:
             return list(threads.map(attempt, items))
         finally:
@@ -72,6 +74,8 @@ class Source:
     # likewise; those that wrote this snapshot or continue it, each with its inode at its last snapshot, or 0
     continuing_directories: dict[str, int] = field(default_factory=dict)
     has_ranges: bool = False  # likewise; a retired snapshot is sent only in whole parts
+    has_unordered: bool = False  # likewise; see `unordered`
+    parts_at_once: int = PARTS_AT_ONCE  # likewise
     is_guest: bool = False  # likewise; the agent is a guest, and the listing then lacks the `withheld` paths
     withheld: list[str] = field(default_factory=list)
     hashes: dict[Part, str] = field(default_factory=dict)  # the BLAKE3 of each part that the agent verifies as it sends
@@ -86,6 +90,17 @@ class Source:
         Raises one of `READ_ERRORS` if the content is missing or damaged, or if its bucket stays unavailable.
         """
         return self._read(part, start, end, {})
+
+    @contextmanager
+    def unordered(self, part: Part, text: str, skip: Sequence[Span]) -> Iterator[Client | None]:
+        """Yield a connection on which a part's unverified chunks follow, or None if the part comes only in order.
+
+        `text` is the plain hash that the part must have, and `skip` has the ranges that are not needed.
+        """
+        request = {"name": self.name, "snapshot": self.snapshot, "digest": part.digest.hex()}
+        with Client(self.directory) as client:
+            facts = client.ask("part", **request, unordered=True, skip=skip)
+            yield client if facts.get("unordered") and facts["blake3"] == text else None
 
     def remains(self, part: Part) -> Generator[Block]:
         """Yield the unverified bytes that are left of a part for which `blocks` has failed. There may be none."""
@@ -152,6 +167,8 @@ class Source:
             self.continuing_directories |= facts.get("continuing_directories", {})
             if part is None:
                 self.has_ranges = facts.get("ranges", False)
+                self.has_unordered = facts.get("unordered", False)
+                self.parts_at_once = BUCKET_PARTS_AT_ONCE if facts.get("alone") else PARTS_AT_ONCE
                 self.is_guest = facts.get("guest", False)
             elif not is_continued:  # the hash must hold for the earlier bytes too
                 self.hashes[part] = facts.get("blake3", "")

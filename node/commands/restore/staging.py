@@ -2,8 +2,8 @@
 
 Symlinks are created last, and an earlier attempt's symlinks are deleted first, so no write follows one. Files that an
 earlier attempt finished are kept if their content is right. A large file grows under a name that states its content,
-and a later attempt continues at its end. A large file of several extents, such as a live database, is written in place,
-and `marks` says how far.
+and a later attempt continues it. If it comes from a bucket, `unordered` writes it. A large file of several extents,
+such as a live database, is written in place, and `marks` says how far.
 """
 
 import os
@@ -18,11 +18,14 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
+from node.base.ipc.errors import AgentResponseError
 from node.capture.watch.content import blocks
 from node.commands.restore.marks import Marks
 from node.commands.restore.plan import is_copy_of
-from node.commands.restore.source import READ_ERRORS, Source, in_threads
+from node.commands.restore.source import LOCAL_CODES, READ_ERRORS, Source, in_threads
+from node.commands.restore.unordered import UnorderedFile
 from node.commands.workflows.free_space import require_space
+from protocol.errors import Code
 from storage.files import FileLayer
 from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.descriptors import open_descriptor
@@ -158,7 +161,7 @@ class Staging:
                 os.unlink(f"{self._top}/{path}")
 
     def _unpack_all(self, pieces: dict[Part, list[_Piece]]) -> int:
-        return sum(in_threads(self._unpack, pieces.items(), self._failed))
+        return sum(in_threads(self._unpack, pieces.items(), self._failed, self._source.parts_at_once))
 
     def _finish_or_repeat(self, entry: Entry, verify: bool) -> int:
         """Finish a file. If an earlier attempt's bytes are damaged, write it again and return the bytes read."""
@@ -233,7 +236,9 @@ class Staging:
         path = f"{self._top}/{_unfinished_path(entry)}" if _is_resumable(entry) else target
         fd = os.open(path, CREATE, entry.mode & 0o777 | 0o600)
         try:
-            text = self._copy(reader, piece, fd)
+            text = self._copy_unordered(reader, piece, fd)
+            if text is None:
+                text = self._copy(reader, piece, fd)
             if self._failed.is_set() or not _is_one_piece(entry):
                 return
             if text == entry.text:
@@ -251,6 +256,23 @@ class Staging:
         if not piece.held:
             raise _wrong_content(entry)
         self._write(reader, piece._replace(held=0))  # a crash of the machine may have damaged the earlier bytes
+
+    def _copy_unordered(self, reader: PartReader, piece: _Piece, fd: int) -> str | None:
+        """Like `_copy`, but return "" for wrong content, and None if the piece must be read in order instead."""
+        is_whole_part = _is_resumable(piece.entry) and piece.length == reader.part.size
+        if not (is_whole_part and self._source.has_unordered) or reader.failure:
+            return None
+        file = UnorderedFile(fd, reader.part, self._source, self._files, self._failed)
+        try:
+            if not file.download(piece.entry.text, piece.held):
+                return None
+        except AgentResponseError as error:
+            if error.code in (*LOCAL_CODES, Code.BUCKET_UNAVAILABLE):
+                raise
+            return None  # the other sources are tried then, such as the trash
+        finally:
+            reader.read_bytes += file.read_bytes
+        return piece.entry.text if file.is_right() else ""
 
     def _copy(self, reader: PartReader, piece: _Piece, fd: int) -> str:
         """Write the missing bytes of a piece, unless another thread fails. Return the hash of the whole piece."""

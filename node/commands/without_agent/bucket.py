@@ -1,5 +1,6 @@
 """Presents some streams of a bucket like downloaded ones. It only lists and reads, and downloads parts on demand."""
 
+import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -8,6 +9,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
 
+from node.agent.api.unordered import ReadChunks
 from node.backup.streams.archive import StreamReader
 from node.backup.streams.targets import BucketTarget
 from node.commands.without_agent.view import StoreView
@@ -20,10 +22,11 @@ from protocol.errors import Code, Reason
 from protocol.names import called
 from protocol.streams.summary import short_name
 from protocol.values import Digest, Record
+lazy from node.backup.streams.downloads import read_chunks
 
 WINDOW_BYTES = 8 << 20  # of one request
-WINDOWS_AHEAD = 8  # of one part; one connection to S3 carries about 90 MB/s
-REQUESTS_AT_ONCE = 16
+WINDOWS_AHEAD = 8  # of a part that is read in order; a restore reads a large file through `chunk_reader` instead
+THREADS = 32  # for listings, and for windows that wait for the bucket's pool
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -82,7 +85,7 @@ class BucketView(StoreView):
 
     def __init__(self, target: BucketTarget, roots: Iterable[Path] = ()) -> None:
         """The trash of the `roots` has the saves that never reached the bucket."""
-        self.threads = ThreadPoolExecutor(REQUESTS_AT_ONCE, "bucket")
+        self.threads = ThreadPoolExecutor(THREADS, "bucket")
         self._target = target
         self._local = Reader(roots)
         self._streams: dict[str, StreamReader] = {}
@@ -121,6 +124,14 @@ class BucketView(StoreView):
     def damaged_controls(self, stream: str) -> tuple[str, ...]:
         return self._streams[stream].inventory.unreadable_controls
 
+    def chunk_reader(self, record: Record) -> ReadChunks | None:
+        key = part_key(record.digest)
+        for stream in self._streams.values():
+            if stream.inventory.has(key, record):
+                read = partial(read_chunks, self._target, stream.inventory.objects[key])
+                return lambda offsets, deliver: asyncio.to_thread(read, offsets, deliver)
+        return None
+
     def _part(self, record: Record) -> Copy:
         fetch = partial(self.threads.submit, self._window, record)
         return _Part(record.digest, Path(part_key(record.digest)), length=record.size, record=record, fetch=fetch)
@@ -134,7 +145,8 @@ class BucketView(StoreView):
             if info is None:
                 stream.read(record, content.extend)  # from a bundle
             else:
-                self._target.read(info, content.extend, offset, offset + WINDOW_BYTES)
+                read = partial(self._target.read, info, content.extend, offset, offset + WINDOW_BYTES)
+                self._target.bucket.control.pool.downloads.call(read, min(WINDOW_BYTES, info.size - offset))
         except ObjectMissingError, ObjectConflictError:  # the writer has pruned it, so there is a newer snapshot
             stream.survey()
             self.load()

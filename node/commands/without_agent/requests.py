@@ -16,7 +16,9 @@ from typing import Annotated, Any
 from node.agent.api.output_reader import OutputReader
 from node.agent.api.retired_rows import retired_rows
 from node.agent.api.server import ApiServer
+from node.agent.api.skipping import chunks_without, skipped_spans
 from node.agent.api.stream_rows import StreamRows
+from node.agent.api.unordered import Placed, no_chunks, unordered_chunks
 from node.base.ipc.address import SOCKET_NAME
 from node.base.ipc.errors import ApiError, as_api_error
 from node.base.ipc.routes import Route, Seconds, Size, command, routes_of
@@ -203,7 +205,9 @@ class StoreRequests:
         end: Size = 0,
         artifact: bool = False,
         damaged: bool = False,
-    ) -> tuple[Row, Blocks]:
+        unordered: bool = False,
+        skip: list[object] | None = None,
+    ) -> tuple[Row, Blocks | AsyncGenerator[Placed]]:
         """Send a verified part or index. With `damaged`, send what is left of a part, whose files have own hashes."""
         position = Position.parse(snapshot)
         index = self._view.at(name if artifact else stream_of(name), position) if position else None
@@ -211,9 +215,15 @@ class StoreRequests:
         record = record or self._retired.get(digest or f"{INDEX_KIND}/{stream_of(name)}/{snapshot}")
         if record is None:
             raise ApiError("its description is lost", code=Code.DATA_DAMAGED)
+        if unordered:
+            read = self._store.chunk_reader(record)
+            offsets = chunks_without(record.size, skipped_spans("part", skip or []))
+            header = {"size": record.size, "blake3": record.blake3.hex(), "unordered": read is not None}
+            return header, no_chunks() if read is None else unordered_chunks(read, offsets)
         copy = await self._copy_of(record, damaged)
         own = [str(root.absolute()) for root in self._store.reader.roots]  # a restore must not move them aside
-        return {"size": record.size, "ranges": True, "agent_directories": own}, _read(copy, start, end or record.size)
+        header = {"size": record.size, "ranges": True, "unordered": True, "agent_directories": own}
+        return header, _read(copy, start, end or record.size)
 
     async def _content(self, record: Record) -> bytes:
         copy = await self._copy_of(record)

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from node.agent.api.unordered import ReadChunks
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.errors import usage_errors
 from node.commands.workflows.offline_views import records_view
@@ -82,6 +83,10 @@ class StoreView:
         for root in map(Path.resolve, self.reader.roots):
             if real == root or real.is_relative_to(root / OWN_FOLDER):
                 raise CommandError(f"{target} belongs to the store; restore to another directory", EXIT_USAGE)
+
+    def chunk_reader(self, record: Record) -> ReadChunks | None:
+        """Return the function that downloads a large part's chunks in any order, if a bucket has that part."""
+        return None
 
     def gap(self, name: str) -> str:
         """Return why the descriptions of a full name may be incomplete, or ""."""

@@ -15,15 +15,16 @@ from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.artifacts import ArtifactReader, hash_or_close, open_directory, open_hashed, stream_and_close
 from node.agent.api.directory_reader import DirectoryCopy
-from node.agent.api.downloads import Downloads, spans_without
+from node.agent.api.downloads import Downloads
 from node.agent.api.live_reader import is_skipped, skipped_warning, versions_to_try, versions_until
 from node.agent.api.lookup import newest_of, newest_version, require_plain, version_by_digest
 from node.agent.api.permissions import require_readable
 from node.agent.api.reader import open_copy, other_holders
 from node.agent.api.saves import meant_save, members_of, read_shared
+from node.agent.api.skipping import skipped_spans, spans_without
 from node.agent.api.snapshots import enclosing_names, is_directory_artifact, newest_record
 from node.agent.api.step_directories import digest_of, files_of_step, newest_artifact_or_step, read_step
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import ApiError
 from node.base.ipc.routes import SIZE_MAX, Selector, command
 from node.peers.content.range_reader import SourceFailedError
 from node.peers.content.remote_ranges import RemoteReader
@@ -105,7 +106,7 @@ class GetHandler:
         # Its `[start, end]` byte ranges that you have, ascending; they are left out if the row has `resumed`.
         skip: list[object] | None = None,
     ) -> tuple[r.Get, Blocks]:
-        caller = _Caller(user, direct, resume, _ascending(skip or []), by_parts)
+        caller = _Caller(user, direct, resume, skipped_spans("get", skip or []), by_parts)
         reader = self._downloads.reader
         selects_by_glob = newest or (
             name.endswith("/latest") and not (self.agent.manifest.versions(name) or newest_record(self.agent, name))
@@ -395,18 +396,6 @@ def _facts_of_file(record: Record, entry: Entry, plain_hash: str) -> r.Get:
         "mode": entry.mode,
         "folder": False,
     }
-
-
-def _ascending(ranges: list[object]) -> list[Span]:
-    """Validate the argument `skip`. Raises ApiError."""
-    spans: list[Span] = []
-    for each in ranges:
-        match each:
-            case [int(start), int(end)] if (spans[-1][1] if spans else 0) <= start < end:
-                spans.append((start, end))
-            case _:
-                raise ApiError("get: 'skip' must be pairs of a start and an end, in ascending order", EXIT_USAGE)
-    return spans
 
 
 def _file_in(layout: Layout, record: Record, path: str) -> tuple[Entry, int]:

@@ -1,7 +1,7 @@
 """Watches directories, lists their snapshots, and serves the parts from which `spore restore` assembles one."""
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import AsyncGenerator, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -13,8 +13,10 @@ from node.agent.api.downloads import Blocks, Downloads
 from node.agent.api.handlers.retired import RetiredHandler, from_own_trash
 from node.agent.api.permissions import require_access, require_readable
 from node.agent.api.remains import remains_of
+from node.agent.api.skipping import skipped_spans
 from node.agent.api.snapshots import record_at
 from node.agent.api.stream_rows import StreamRows
+from node.agent.api.unordered import Placed, no_chunks
 from node.agent.maintenance.trash import is_glob
 from node.agent.safety.repair import DIFFERS, confirm_snapshot, lost_among, verify_ended
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
@@ -317,10 +319,13 @@ class WatchHandler:
         end: Size = 0,  # the byte after the last; you must then verify the bytes if the row's `blake3` is empty
         artifact: bool = False,  # `name` is a live file or a directory of many files, and not a watch
         damaged: bool = False,  # send the unverified bytes that are left of a part which cannot be read
-    ) -> tuple[PartHeader, Blocks]:
+        unordered: bool = False,  # send whole chunks in any order, each with its offset `at`; verify them by `digest`
+        skip: list[object] | None = None,  # with `unordered`, the ranges that you have, as ascending `[start, end]`
+    ) -> tuple[PartHeader, Blocks | AsyncGenerator[Placed]]:
         """Stream a part of a snapshot, or its index if `digest` is empty. It is read from its holders if needed.
 
         With `end`, only that range is sent, and the client must verify it unless the response has a `blake3`.
+        With `unordered`, nothing is sent unless the part comes from a bucket.
         """
         own = [str(self.agent.directory.absolute()), str(self.agent.store.root)]
         if self.retired and not artifact and (listed := self.retired.listed(name, snapshot, user)):
@@ -335,7 +340,12 @@ class WatchHandler:
         facts: PartHeader = {"size": record.size, "blake3": "", "ranges": True}
         if damaged:
             return facts, remains_of(self.agent, record)
+        if unordered:
+            chunks = await self._downloads.open_unordered(record, skipped_spans("part", skip or []))
+            facts |= {"blake3": record.blake3.hex(), "unordered": chunks is not None}
+            return facts, chunks or no_chunks()
         if not (digest or artifact):
+            facts |= {"unordered": True, "alone": self.agent.core.backlog.is_alone}
             facts |= {"agent_directories": own, "superseded_directories": self.agent.watches.superseded(name, index)}
             facts |= {"continuing_directories": self.agent.watches.continuing(name, index)}
             facts["guest"] = self.agent.core.ctx.scope is not None
