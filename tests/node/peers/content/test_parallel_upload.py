@@ -25,9 +25,11 @@ def widest(monkeypatch: pytest.MonkeyPatch) -> None:
 class Upload:
     """An upload whose side connections wait for `go`. Those above `accepted_max` are refused."""
 
-    def __init__(self, extras: threading.Semaphore, accepted_max: int = WIDE_CONNECTIONS_MAX) -> None:
+    def __init__(
+        self, extras: threading.Semaphore, accepted_max: int = WIDE_CONNECTIONS_MAX, rate_limit: float = UNLIMITED
+    ) -> None:
         self.accepted_max = accepted_max
-        self.rate_limit = UNLIMITED
+        self.rate_limit = rate_limit
         self.go = threading.Event()
         self.dialled: Queue[tuple[int, threading.Thread]] = Queue()
         self.sent: list[tuple[int, int]] = []  # the connection and the chunk
@@ -83,8 +85,7 @@ def test_connections_above_a_lowered_limit_take_no_more_chunks(monkeypatch: pyte
 
 
 def test_a_running_upload_gets_connections_when_its_rate_limit_is_lifted() -> None:
-    upload = Upload(threading.Semaphore(EXTRA_MAX))
-    upload.rate_limit = 1 << 20
+    upload = Upload(threading.Semaphore(EXTRA_MAX), rate_limit=1 << 20)
     upload.send(2)
     upload.rate_limit = UNLIMITED
     upload.send(1)
