@@ -125,8 +125,8 @@ test-rollout: $(SYSTEM) $(TRAINERS) ## install three nodes with Ansible, in name
 test-seeds: $(RUNTIME) ## simulate 50 new seeds, derived from the commit
 	nice -n 19 $(BIN)/python tests/tools/seeds.py --of-commit --count 50
 
-test-bucket: $(RUNTIME) ## check a real bucket with the keys in your environment, and print a report; URL=s3://BUCKET/PREFIX
-	@$(BIN)/python -m tests.tools.check_bucket "$$URL"
+test-bucket: $(RUNTIME) ## check a real bucket with the keys in your environment, and its rates; URL=s3://BUCKET/PREFIX; MIB=2048 limits a save
+	@$(BIN)/python -m tests.tools.check_bucket "$$URL" "$$MIB"
 
 release-check: $(SYSTEM) $(TRAINERS) $(PROGRAMS) $(FRAMEWORKS) test-bundle ## the steps that this version has not passed (root, several hours); STEPS="seeds kills" selects
 	$(BIN)/python -m tests.tools.release_check $(STEPS)

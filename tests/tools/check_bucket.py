@@ -1,7 +1,10 @@
 """Checks that spore works with a real bucket: `make test-bucket URL=s3://BUCKET/PREFIX`, or `gs://`, or `az://`.
 
-The keys and the endpoint come from the environment, as for `spore run --to`. The check uploads about 60 MB below a new
-prefix, which it removes. It exits with 1 if a step fails.
+The keys and the endpoint come from the environment, as for `spore run --to`. The check writes below a new prefix, which
+it removes. It exits with 1 if a step fails.
+
+It uploads about 80 MB. To measure the rates, it then stores larger saves, until one takes about 20 s or has 2 GiB, and
+restores the last one. `MIB=N` replaces that size limit.
 
 The table on standard output is meant for a public report, so it has only fixed text, numbers and error codes. The full
 errors go to standard error, because a store's message may name an account or a key.
@@ -11,6 +14,7 @@ import json
 import os
 import random
 import secrets
+import shutil
 import signal
 import subprocess
 import sys
@@ -24,6 +28,7 @@ from pathlib import Path
 import psutil
 
 from node.base.host.release import release_name
+from node.base.render.text import in_bytes
 from node.objectstore.bucket import Bucket
 from node.objectstore.locations import Location, read_location
 from node.objectstore.opening import open_bucket
@@ -36,6 +41,7 @@ from node.objectstore.values import (
     ObjectConflictError,
     Replaces,
 )
+from storage.snapshots.entries import RESTORING
 
 OK, LIMITED, FAILED, SKIPPED = "ok", "limited", "FAILED", "skipped"  # spore works with a limited store
 LARGE_BYTES = WHOLE_BYTES_MAX + (1 << 20)  # three parts
@@ -47,6 +53,13 @@ TRAINER = f"""
 if [ -z "$SPORE_RESUME_FROM" ]; then cp "$SAVES/step-1.dat" outputs/ && exec sleep {2 * STEP_SECONDS}; fi
 cmp "$SPORE_RESUME_FROM" "$SAVES/step-1.dat" && cp "$SAVES/step-2.dat" outputs/
 """
+RATE_SECONDS = 20.0  # for the last upload; the fixed cost of a save is about a second
+RATE_MIB = 2048  # its download from S3 costs about 20 cents
+GROWTH_MIN = 4  # a save that is less than this many times the last one would not improve the measurement
+DISK_SHARE = 0.2  # of the free space, for one save; the agent may copy it
+POLL_SECONDS = 0.01
+# The first attempt saves at once, and the second one finds the save. Each then creates a file.
+TIMED_TRAINER = "mv ../large.dat outputs/step-1.dat 2>/dev/null || test -e outputs/step-1.dat && touch ../done; exit 3"
 
 Outcome = tuple[str, str]  # a result and a remark
 
@@ -177,8 +190,8 @@ class Machine:
         require(done.returncode == 0, f"`spore {name}` exits with {done.returncode}", done.stdout + done.stderr)
         return done.stdout
 
-    def start_attempt(self) -> subprocess.Popen[bytes]:
-        words = ("--name", RUN, "--dir", "outputs", "--checkpoints", "step-*.dat", "--", "sh", "-c", TRAINER)
+    def start_attempt(self, trainer: str = TRAINER, *switches: str) -> subprocess.Popen[bytes]:
+        words = ("--name", RUN, "--dir", "outputs", "--checkpoints", "step-*.dat", *switches, "--", "sh", "-c", trainer)
         with self._log.open("wb") as log:
             options = {"cwd": self.work, "env": self._env, "stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             self._attempts.append(subprocess.Popen(self._command("run", *words), start_new_session=True, **options))
@@ -266,6 +279,70 @@ class RunChecks:
             machine.kill()
 
 
+class RateChecks:
+    """The steps that time a save of one large file through `spore run`, with its hashing and verification."""
+
+    def __init__(self, url: str, folder: Path, size_bytes_max: int) -> None:
+        self._url = url
+        self._folder = folder
+        self._size_bytes_max = min(size_bytes_max, int(DISK_SHARE * shutil.disk_usage(folder).free))
+        self._size_bytes = min(LARGE_BYTES, self._size_bytes_max)
+        self._machines: list[Machine] = []
+
+    def upload(self) -> Outcome:
+        """Time ever larger saves, each from the trainer's end until `spore run` has exited."""
+        while True:
+            machine = self._new_machine()
+            with (machine.work.parent / "large.dat").open("wb") as file:
+                for offset in range(0, self._size_bytes, LARGE_BYTES):
+                    file.write(os.urandom(min(LARGE_BYTES, self._size_bytes - offset)))
+            attempt = machine.start_attempt(TIMED_TRAINER, "--no-require-resume")
+            began = self._time_of(machine, attempt, "../done")
+            self._await_end(machine, attempt)
+            seconds = time.monotonic() - began
+            shutil.rmtree(machine.work.parent)
+            next_bytes = min(self._size_bytes_max, int(self._size_bytes * RATE_SECONDS / seconds))
+            if next_bytes < GROWTH_MIN * self._size_bytes:
+                return OK, self._rate(seconds)
+            self._size_bytes = next_bytes
+
+    def download(self) -> Outcome:
+        """Time the restore of the last save on a new machine, until the trainer starts."""
+        machine = self._new_machine()
+        attempt = machine.start_attempt(TIMED_TRAINER, "--no-require-resume")
+        began = self._time_of(machine, attempt, f"outputs/{RESTORING}", "../done")
+        seconds = self._time_of(machine, attempt, "../done") - began
+        self._await_end(machine, attempt)
+        return OK, self._rate(max(POLL_SECONDS, seconds))
+
+    def _new_machine(self) -> Machine:
+        folder = self._folder / f"timed-{len(self._machines)}"
+        self._machines.append(Machine(folder, f"{self._url}/rate-{self._size_bytes}"))
+        return self._machines[-1]
+
+    def _time_of(self, machine: Machine, attempt: subprocess.Popen[bytes], *paths: str) -> float:
+        """Wait until one of these paths exists, and return the monotonic time."""
+        deadline = time.monotonic() + STEP_SECONDS
+        while True:
+            code = attempt.poll()
+            if any((machine.work / path).exists() for path in paths):
+                return time.monotonic()
+            if code is not None or time.monotonic() > deadline:
+                raise CheckError("`spore run` has not run its command to the end", machine.output())
+            time.sleep(POLL_SECONDS)
+
+    def _await_end(self, machine: Machine, attempt: subprocess.Popen[bytes]) -> None:
+        code = attempt.wait(STEP_SECONDS)
+        require(code == 3, f"`spore run` exits with {code}", machine.output())
+
+    def _rate(self, seconds: float) -> str:
+        return f"{self._size_bytes / seconds / 1e6:,.1f} MB/s: {in_bytes(self._size_bytes)} in {seconds:.1f} s"
+
+    def stop(self) -> None:
+        for machine in self._machines:
+            machine.kill()
+
+
 @dataclass(frozen=True, slots=True)
 class Row:
     name: str
@@ -309,8 +386,9 @@ def public_reason(error: Exception) -> str:
     return type(error).__name__
 
 
-def check_bucket(bucket: Bucket, url: str, folder: Path) -> Report:
+def check_bucket(bucket: Bucket, url: str, folder: Path, rate_mib: int) -> Report:
     report, objects, runs = Report(), ObjectChecks(bucket), RunChecks(bucket, url, folder)
+    rates = RateChecks(url, folder, rate_mib << 20)
     try:
         usable = report.check("write, read and list", objects.access)
         report.check("conditional write of a new object", objects.conditional_create, usable)
@@ -323,9 +401,12 @@ def check_bucket(bucket: Bucket, url: str, folder: Path) -> Report:
         finished = report.check("takeover after a kill", runs.takeover, exclusive)
         report.check("restore", runs.restore, finished)
         report.check("purge", runs.purge, finished)
+        timed = report.check("upload rate of one large file", rates.upload, saved)
+        report.check("download rate of one large file", rates.download, timed)
     except KeyboardInterrupt:
         report.rows.append(Row("remaining checks", FAILED, "interrupted"))
     runs.stop()
+    rates.stop()
     if not report.check("removal of the prefix", objects.clean_up):
         print(f"delete anything that remains below {url}", file=sys.stderr)
     return report
@@ -339,8 +420,9 @@ def new_prefix(url: str) -> tuple[str, Location]:
 
 
 def main(words: list[str]) -> int:
-    if len(words) != 1 or not words[0]:
-        print("name a bucket, as in `make test-bucket URL=s3://BUCKET/PREFIX`", file=sys.stderr)
+    mib = "".join(words[1:2]) or str(RATE_MIB)
+    if len(words) not in (1, 2) or not words[0] or not (mib.isdecimal() and int(mib)):
+        print("name a bucket, as in `make test-bucket URL=s3://BUCKET/PREFIX [MIB=2048]`", file=sys.stderr)
         return 2
     try:
         url, location = new_prefix(words[0])
@@ -350,7 +432,7 @@ def main(words: list[str]) -> int:
         return 2
     print(f"writing below {url}", file=sys.stderr)
     with bucket, tempfile.TemporaryDirectory(prefix="spore-check-") as folder:
-        report = check_bucket(bucket, url, Path(folder).resolve())
+        report = check_bucket(bucket, url, Path(folder).resolve(), int(mib))
     print(f"\nspore {release_name()} with {location.scheme}://, {time.strftime('%Y-%m-%d')}\n\n{report.table()}")
     return int(any(row.result == FAILED for row in report.rows))
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.processes
 
 
 def checked(store: Store, url: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "tests.tools.check_bucket", url]
+    command = [sys.executable, "-m", "tests.tools.check_bucket", url, "20"]
     done = subprocess.run(command, cwd=ROOT, env=os.environ | store.env, capture_output=True, text=True, check=False)
     assert not [word for word in (KEY, SECRET, store.gate.url, url) if word in done.stdout]
     return done
@@ -31,7 +31,8 @@ def test_a_working_bucket_passes_and_keeps_only_what_it_had(store: Store) -> Non
     store.sdk.put_bucket_versioning(Bucket=url.removeprefix("s3://"), VersioningConfiguration={"Status": "Enabled"})
     store.write(f"{url}/team/theirs", b"data")
     done = checked(store, f"{url}/team")
-    assert (done.returncode, results_in(done.stdout)) == (0, ["ok"] * 12), done.stdout + done.stderr
+    assert (done.returncode, results_in(done.stdout)) == (0, ["ok"] * 14), done.stdout + done.stderr
+    assert re.findall(r"(\w+) rate .* MB/s: 17.0 MiB in", done.stdout) == ["upload", "download"]
     listed = store.sdk.list_object_versions(Bucket=url.removeprefix("s3://"))
     assert [row["Key"] for row in listed["Versions"] + listed.get("DeleteMarkers", [])] == ["team/theirs"]
     assert store.unfinished(url) == []
