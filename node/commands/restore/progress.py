@@ -62,8 +62,8 @@ class RestoreProgress:
     def await_bucket(self, error: AgentResponseError, since: float, is_abandoned: Callable[[], bool] = bool) -> None:
         """Pause before a request is repeated that found its bucket unavailable. Raise the error of any other request.
 
-        `since` is the monotonic time at which the request began or last got bytes. This also raises once the wait is
-        overdue, or if the caller `is_abandoned`.
+        `since` is the monotonic time of its first failure since it last got bytes. On a slow link, the agent may have
+        been receiving a range until then. This also raises once the wait is overdue, or if the caller `is_abandoned`.
         """
         if error.code is not Code.BUCKET_UNAVAILABLE or not self.wait_seconds or is_abandoned():
             raise error
@@ -82,9 +82,10 @@ class RestoreProgress:
 
     def patiently[Result](self, request: Callable[[], Result]) -> Result:
         """Repeat a request to the agent while its bucket is unavailable."""
-        began = time.monotonic()
+        failing_since = math.inf
         while True:
             try:
                 return request()
             except AgentResponseError as error:
-                self.await_bucket(error, began)
+                failing_since = min(failing_since, time.monotonic())
+                self.await_bucket(error, failing_since)

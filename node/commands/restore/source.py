@@ -1,5 +1,6 @@
 """Reads the index and the parts of one snapshot from the local agent, which fetches and verifies them."""
 
+import math
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -135,7 +136,7 @@ class Source:
         verifies whole parts from any source, and the caller may rely on that.
         """
         at = start
-        since = time.monotonic()
+        failing_since = math.inf
         while True:
             is_continued = at > start
             is_ranged = bool(end) and not (is_continued and part and self.hashes[part])
@@ -150,10 +151,11 @@ class Source:
                         if fresh:
                             self.advance(len(fresh))
                             yield fresh
-                            since = time.monotonic()
+                            failing_since = math.inf
                 return
             except AgentResponseError as error:
-                self.await_bucket(error, since)
+                failing_since = min(failing_since, time.monotonic())
+                self.await_bucket(error, failing_since)
 
     def _request(self, part: Part | None, request: dict[str, object], is_continued: bool) -> Generator[Block]:
         request |= {"name": self.name, "snapshot": self.snapshot}

@@ -162,8 +162,8 @@ def _download_with_retries(request: _Request, files: InputFiles, aside: Aside) -
     are retried until a timeout without progress. Another host's restore to a shared disk is awaited without one.
     """
     progress = RestoreProgress(request.wait_seconds, say)
-    since = time.monotonic()
-    kept_bytes = 0
+    since = 0.0
+    kept_bytes = -1  # the first failure starts the timeout
     is_watch = request.type == "watch"
     while True:
         try:

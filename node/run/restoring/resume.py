@@ -1,5 +1,6 @@
 """Decides whether a run is new, and otherwise brings its directory back. When in doubt it waits, and then fails."""
 
+import math
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
@@ -94,7 +95,7 @@ class Resumption:
         no trainer loads them. `absent` has the nodes that are down. `leave` has this host's shares, which no snapshot
         contains.
         """
-        began = time.monotonic()
+        failing_since = math.inf
         say_once = cache(self.say)
         self._require_no_partial_restore()
         if self._continues_from_local_saves(wrote_last):
@@ -118,7 +119,8 @@ class Resumption:
                 if restored is not None:
                     return True
                 break
-            if time.monotonic() > max(began, self.progress.gained_at) + self.seconds:
+            failing_since = min(failing_since, time.monotonic())
+            if time.monotonic() >= max(failing_since, self.progress.gained_at) + self.seconds:
                 raise self.unavailable_error(reason_to_wait)
             time.sleep(RETRY_SECONDS)
         if self._may_have_earlier_training(self.snapshots(), wrote_last):

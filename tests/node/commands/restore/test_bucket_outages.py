@@ -76,6 +76,17 @@ def test_a_continued_part_counts_as_verified_only_if_all_its_bytes_are(agent, ha
     assert (agent.source.hashes[PART], agent.sent_bytes) == (hashes[0], sent_bytes)
 
 
+def test_a_slow_range_does_not_use_up_the_wait(agent, monkeypatch):
+    def blocks():
+        monkeypatch.setattr(agent, "blocks", lambda: [CONTENT])
+        agent.sleep(125)  # the agent has received most of a range, and has passed on nothing yet
+        agent.down_until = agent.now + 12
+        agent.require_bucket()
+
+    monkeypatch.setattr(agent, "blocks", blocks)
+    assert b"".join(agent.source.blocks(PART, 0, 1000)) == CONTENT
+
+
 def test_an_index_and_the_remains_of_a_part_outlast_an_outage(agent):
     agent.outages = {500: 100}
     assert b"".join(agent.source.blocks(None)) == CONTENT
