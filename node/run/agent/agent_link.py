@@ -1,17 +1,20 @@
 """Finds or starts the agent that stores a run, sends it requests, and stops it if it serves only this attempt."""
 
 import os
+import shutil
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from node.base.host.daemon_calls import start_call
 from node.base.ipc.client import Client, ask_within
 from node.base.ipc.errors import CommandError
 from node.base.ipc.runs import RUNNING
 from node.commands.restore.progress import RestoreProgress
 from node.commands.workflows.background import ensure_agent
 from node.commands.workflows.errors import usage_errors
+from node.objectstore.locations import FILE, Location
 from node.run.agent import alerting
 from node.run.agent.nodes import join_if_needed
 from node.run.command.supervisor import Supervisor
@@ -46,17 +49,45 @@ class AgentLink:
         if options.to is None:
             alerting.warn_of_unused_variable(say)
             self.directory = join_if_needed(self.directory, options.node, options.wait_seconds, say)
-        else:
-            with usage_errors(ValueError):
-                location = location_of(options.to, options.data)
-            bucket = open_bucket(location)
-            self.bucket = BucketLease(bucket, options.name, say, options.shown_command)
-            self.bucket.read()  # fail now if the bucket or the credentials are wrong
-            try_rights(bucket, options.name, say)
-            self.directory = private_node(options.data, location, options.name)
-            self._stop_leftover()
-            alerting.pass_on_settings(options.data, self.directory, say)
+            self.ensure_running()
+            return
+        with usage_errors(ValueError):
+            location = location_of(options.to, options.data)
+        if location.scheme != FILE and not os.path.exists(options.data / "runs"):
+            self._start_first_node(options, location)
+            return
+        self._try_bucket(options, location)
+        self.directory = private_node(options.data, location, options.name)
+        self._stop_leftover()
+        alerting.pass_on_settings(options.data, self.directory, say)
         self.ensure_running()
+
+    def _try_bucket(self, options: Options, location: Location) -> None:
+        """Read the lease, and raise BucketError if the bucket or the credentials are wrong."""
+        bucket = open_bucket(location)
+        self.bucket = BucketLease(bucket, options.name, say, options.shown_command)
+        self.bucket.read()
+        try_rights(bucket, options.name, say)
+
+    def _start_first_node(self, options: Options, location: Location) -> None:
+        """Try the bucket while the agent starts, because each spends long on its imports.
+
+        A machine without private nodes has no upload and no trash that a node with a wrong bucket could disturb. Such a
+        node is deleted again.
+        """
+        self.directory = private_node(options.data, location, options.name)
+        alerting.pass_on_settings(options.data, self.directory, say)
+        with self._supervisor.signals_blocked():
+            trial = start_call("bucket-trial", partial(self._try_bucket, options, location))
+        self.stops_with_attempt = True
+        self.ensure_running()
+        if trial.exception() is not None and self.was_started_here:
+            self.stop(now=True)
+            self.stops_with_attempt = False
+            shutil.rmtree(self.directory, ignore_errors=True)
+            with suppress(OSError):
+                self.directory.parent.rmdir()
+        trial.result()
 
     def _stop_leftover(self) -> None:
         """Stop a private agent that an earlier attempt has left uploading. Its successor gets this process's keys."""

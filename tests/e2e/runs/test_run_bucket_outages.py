@@ -4,6 +4,7 @@ import os
 import threading
 from pathlib import Path
 
+import psutil
 import pytest
 
 from node.run.progress import UploadProgress
@@ -56,3 +57,11 @@ def test_the_upload_has_progress_within_one_file_and_the_restore_outlasts_an_out
         assert not any(
             asked.headers.get("range", "").startswith("bytes=0-") for asked in store.gate.seen if asked.key == key
         )
+
+
+def test_a_mistyped_bucket_leaves_no_node_on_a_new_machine(store: Store, tmp_path: Path) -> None:
+    with Machine(tmp_path / "1", store.env | {"SPORE_TO": "s3://mistyped"}) as machine:
+        assert machine.run("solo", ["true"]) == 1, machine.said()
+        assert "s3://mistyped" in machine.said()
+        assert not (machine.data / "runs").exists()
+        assert not [each for each in psutil.process_iter(["cmdline"]) if str(machine.data) in str(each.info["cmdline"])]
