@@ -26,7 +26,15 @@ from node.reader.backups.layout import Snapshot, folder_of, part_key
 from protocol.backoff import backoff
 from protocol.chunks import CHUNK_BYTES
 from protocol.clock import age_ms
-from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, is_index, position_of, retired_epoch
+from protocol.composites import (
+    EPOCH_RECORDS_MAX,
+    RETIRED,
+    Position,
+    is_index,
+    needed_numbers,
+    position_of,
+    retired_epoch,
+)
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.events import AdoptRecords
@@ -113,7 +121,6 @@ class Tracked:
     loose: set[RecordKey] = field(default_factory=set)  # stored, but not part of a complete snapshot
     paced_until: float = 0.0
     state: Hashable = ()  # see `planning.state_of`; that of the last index
-    save: int = 0  # the `Summary.save` of that index
     is_logging: bool = False  # that index had the state of the one before
     quiet_until: float = 0.0  # 0 once there is more to upload than logs and output
     prune_at: float = 0.0  # 0 in a pass for more than logs and output
@@ -121,7 +128,7 @@ class Tracked:
     plain: plain_files.Staleness = field(default_factory=plain_files.Staleness)
     running: bool = False
     is_sending_early: bool = False
-    has_early_parts: bool = False  # the next save's snapshot completes an upload, and so is not paced
+    last_early: Position | None = None  # of an early part; the snapshot that needs it is not paced
     counted_bytes: int = 0  # of those that its copier has uploaded
     failure: Reason = NO_REASON  # why the last pass failed
     wake: asyncio.Event = field(default_factory=asyncio.Event)  # set by a request, but not by a new record
@@ -175,7 +182,7 @@ class BucketStreams:
         tracked = self._streams[name] = self._streams.pop(name) if name in self._streams else Tracked(name)
         is_newest = tracked.newest is None or record.order > tracked.newest.order
         if is_save_part(record) and self._uploads_at_once(tracked, record):
-            tracked.has_early_parts = True
+            tracked.last_early = position_of(record.name)
             self._wake_early(tracked)
             if item is None and is_newest and record.origin == self._context.node:
                 tracked.newest = record
@@ -192,10 +199,9 @@ class BucketStreams:
             state = planning.state_of(record)
             tracked.is_logging = state == tracked.state
             tracked.state = state
-            if tracked.has_early_parts and not tracked.is_logging and Summary.of(record).save != tracked.save:
-                tracked.has_early_parts = False
+            if not tracked.is_logging and _needs(record, tracked.last_early):
+                tracked.last_early = None
                 tracked.paced_until = 0.0
-            tracked.save = Summary.of(record).save
         if tracked.controls or is_large_part or not tracked.is_logging or self._is_deleted(tracked):
             tracked.quiet_until = 0.0
         if tracked.verified and not self._uploads.cache.has(self._uploads.key, record.key):
@@ -661,6 +667,10 @@ def _lacks_result(inventory: Inventory, snapshots: list[Snapshot]) -> bool:
     positions = {position_of(each.index.name) for each in snapshots}
     generation = max(Summary.of(each.index).generation for each in snapshots)
     return lease.result.position not in positions and generation <= lease.result.above
+
+
+def _needs(index: Record, part: Position | None) -> bool:
+    return part is not None and part.epoch == position_of(index.name).epoch and part.number in needed_numbers(index)
 
 
 def _is_idle(tracked: Tracked) -> bool:

@@ -2,13 +2,14 @@
 
 import asyncio
 from dataclasses import replace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
 from node.backup.streams import live
 from node.backup.streams.archive import Inventory
 from node.objectstore.values import BucketDeniedError
+from protocol.chunks import CHUNK_BYTES
 from protocol.names import called
 from protocol.placement.backup import Step
 from protocol.streams.summary import Summary
@@ -58,6 +59,15 @@ def test_logs_and_output_wait_but_a_save_or_another_change_does_not() -> None:
     records = [*logs, index(6, 2, 2), index(7, 2, 2), index(8, 2, 3)]
     assert passes_after(records, AsyncMock()) == [1, 1, 1, 1, 1, 1, 2, 2, 3]
     assert passes_after([*map(printed, range(3))], AsyncMock()) == [1, 1, 1]
+
+
+def test_the_snapshot_that_completes_an_early_upload_is_not_paced() -> None:
+    edits = [index(number, 0, number) for number in range(1, live.PASSES_BURST + 2)]
+    early = replace(record(10), size=2 * CHUNK_BYTES)
+    whole = replace(record(11, [10]), meta=(*record(11, [10]).meta, *Summary(change=11).meta()))
+    with patch.multiple(live.BucketStreams, _uploads_at_once=Mock(), _wake_early=Mock()):
+        counts = passes_after([*edits, early, whole], AsyncMock())
+    assert counts[-3:] == [live.PASSES_BURST, live.PASSES_BURST, live.PASSES_BURST + 1]
 
 
 def test_a_failed_deletion_delays_no_save(monkeypatch: pytest.MonkeyPatch) -> None:
