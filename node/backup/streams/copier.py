@@ -20,7 +20,7 @@ from node.backup.streams.targets import SshTarget, Target
 from node.objectstore.values import BucketError, Source
 from node.reader.backups.layout import Snapshot, folder_of, part_key
 from protocol.chunks import CHUNK_BYTES
-from protocol.replication.save_parts import MINOR_RATIO
+from protocol.replication.save_parts import MINOR_RATIO, is_save_part
 from protocol.retention import backup_controls, backup_retention
 from protocol.retention.collector.buckets import BackupSpace
 from protocol.retention.erasure import is_erased
@@ -56,6 +56,7 @@ class StreamCopier:
         self.deferred: dict[Record, int] = {}  # the indexes that the last upload has left out, and how often
         self.parts = PartUploads(target, self._send)
         self._storing: Record | None = None  # the index of the snapshot that is being uploaded
+        self._postpones_history = False  # the last save is stored, and its run waits for the confirmation
         self._uploaded: set[str] = set()  # parts that no document lists yet
         self._unread: list[Record] = []  # the indexes whose content the last upload could not read
         self._cleared = False  # the checkpoints that this one replaces were deleted
@@ -99,6 +100,9 @@ class StreamCopier:
                 return False
             if records[-1] in self._unread or not self._is_wanted(records[-1]):
                 continue
+            if self._postpones_history and self._left_bytes(filter(is_save_part, records)):
+                self.deferred[records[-1]] = 0
+                continue
             state = planning.state_of(records[-1])
             deferrals = deferred_before.get(records[-1], 0)
             if may_defer and state in states and deferrals < DEFERRALS_MAX:
@@ -139,6 +143,7 @@ class StreamCopier:
 
     def _choose(self) -> Record | None:
         """During a notice or a run's final flush, give the link to one snapshot, and return its index."""
+        self._postpones_history = False
         left_ms = self._left_ms()
         if left_ms is None:
             self.parts.allow_only(None)
@@ -147,7 +152,8 @@ class StreamCopier:
         lacking = self._lacking(self._view.epochs(self.stream))
         newer = [records for records in lacking if all(records[-1].order > order for order in stored)]
         if not newer:
-            self.parts.allow_only(None)
+            self._postpones_history = self.stream in self._context.flushed_streams
+            self.parts.allow_only(() if self._postpones_history else None, spares_early=True)
             return None
         self.parts.note_progress()
         saves = [UnsentSave(self._left_bytes(records), records[-1] == self._storing) for records in newer]

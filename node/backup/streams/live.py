@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from node.backup.availability import Availability
-from node.backup.backlog import Backlog, Item, within
+from node.backup.backlog import QUEUED, Backlog, Item, within
 from node.backup.sending import BucketIo
 from node.backup.streams import downloads, plain_files, planning
 from node.backup.streams.archive import BUNDLED_BYTES_MAX, Inventory, StreamArchive, StreamReader
@@ -397,7 +397,8 @@ class BucketStreams:
             self.busy -= 1
             self._count(tracked, copier, copier.files - files)
         for item in filter(_awaits_upload, asked):
-            item.failures, item.why, finished = item.failures + 1, NO_BYTES, False
+            item.failures, finished = item.failures + 1, False
+            item.why = QUEUED if copier.deferred else NO_BYTES
         if not await self._prune(tracked, copier, retirements):
             return False
         await self._store_tombstone(tracked.name, inventory)

@@ -61,6 +61,7 @@ QUIET_SECONDS = 0.02  # without events for this long, a burst of writes has ende
 DEBOUNCE_SECONDS_MAX = 1.0  # a longer burst gets a snapshot although it continues
 FAILURE_SECONDS = 5.0  # after an update that the agent's storage has failed
 GAP_SECONDS = 10.0  # that a restarted agent waits for `run_read`, before its first scan opens a command's checkpoint
+FLUSH_GAP_SECONDS = 5.0  # between two requests of one flush, at most
 LOGS_SLOWDOWN = 2  # a run's logs alone are polled less often; the update for a save copies them too
 LOGGED_EXCLUSIONS_MAX = 1_000  # remembered in the registry
 FIRST_SCAN = Reason(Code.QUEUED, "is being scanned")
@@ -109,6 +110,7 @@ class Watch:
         self.written_at = 0.0  # the Unix time at which a write was last seen
 
         self._inbox = Inbox()
+        self._flush_end: asyncio.TimerHandle | None = None
         self._schedule = Schedule()
         self._ended = asyncio.Event()
         trail = Trail(registration.path, registration.checkpoint_globs)
@@ -164,7 +166,7 @@ class Watch:
         has found `unstored` paths, the pending files are stored as `NAME~incomplete`. They stay pending.
         """
         if ended:
-            self._context.flushed_streams.add(self.writer.stream)
+            self._note_flush(until)
         if ended and self.observation is not None:
             await in_thread(self.observation.end, succeeded)
         lacking = {"": LATE}  # until the first update has ended, that is everything
@@ -188,6 +190,14 @@ class Watch:
                         break
                     await asyncio.sleep(min(0.2, max(0.01, self._schedule.retry_at - now)))
         return {"": FAILED} if self.trouble is FAILED else lacking
+
+    def _note_flush(self, until: float) -> None:
+        """Have the backups put the last save first. That expires, because `spore run` may be killed meanwhile."""
+        flushed = self._context.flushed_streams
+        flushed.add(self.writer.stream)
+        if self._flush_end is not None:
+            self._flush_end.cancel()
+        self._flush_end = self._context.loop.call_at(until + FLUSH_GAP_SECONDS, flushed.discard, self.writer.stream)
 
     def read_again(self, paths: Collection[str]) -> None:
         """Have the next requested snapshot read these files, although they may seem unchanged."""

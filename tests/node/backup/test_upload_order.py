@@ -87,6 +87,24 @@ def test_during_a_notice_a_newer_save_takes_the_link_only_if_it_can_finish(bench
     assert stored == ([2, 3] if is_displaced else [1])
 
 
+def test_an_older_save_waits_until_the_flush_of_the_last_one_has_ended(bench):
+    """The confirmation of the last save needs the next pass."""
+    alpha, link, uploader = bench
+    link.finishing.set()
+
+    async def upload():
+        alpha.has(*save(1, 0), *save(3, 2))
+        uploader._context.flushed_streams.add(STREAM)
+        await uploader.survey()
+        assert await uploader.upload()
+        assert (link.begun, len(uploader.deferred)) == ([2], 1)
+        uploader._context.flushed_streams.clear()
+        await uploader.upload()
+
+    asyncio.run(upload())
+    assert link.begun == [2, 0]
+
+
 def test_an_early_part_waits_for_a_whole_save_and_is_not_sent_again_with_its_own(bench):
     alpha, link, uploader = bench
     link.finishing.set()
