@@ -182,12 +182,13 @@ BENCHMARK_fleet := busy_fleet
 bench-%: $(SYSTEM) ## run one of tests/benchmarks (root), as in `make bench-race ARGS="--mbit 200"`
 	PATH="$(abspath $(RIVALS))/bin:$$PATH" $(BIN)/python -m tests.benchmarks.bench_$(or $(BENCHMARK_$*),$(subst -,_,$*)) $(ARGS)
 
-bench-run: $(RIVALS)/bin/restic
+bench-run bench-large-saves: $(RIVALS)/bin/s5cmd
 bench-bootstrap: $(RATTLER)
 
-$(RIVALS)/bin/restic: | $(RUNTIME)
+$(RIVALS)/bin/s5cmd: | $(RUNTIME)
 	@test -n "$(CONDA)" || { echo "this needs micromamba, mamba or conda; install one, or set CONDA=/path/to/it"; exit 2; }
-	$(CONDA) create --quiet --yes --prefix $(abspath $(RIVALS)) --override-channels --channel conda-forge rclone=1.73 restic=0.18
+	$(CONDA) create --quiet --yes --prefix $(abspath $(RIVALS)) --override-channels --channel conda-forge \
+		rclone=1.73 restic=0.18 s5cmd=2.3 minio-server
 
 clean:           ## remove everything that the other targets created here
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .benchmarks
