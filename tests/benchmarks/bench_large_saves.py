@@ -157,8 +157,9 @@ def scene_of(shape: Shape | None) -> Iterator[Scene]:
         store = Path(stack.enter_context(objects))
         (store / "bucket").mkdir()
         certificate = new_certificate(base)
-        for name in ("private.key", "public.crt"):
-            shutil.copy(certificate, base / name)
+        key, mark, rest = certificate.read_text().partition("-----BEGIN CERTIFICATE")
+        (base / "private.key").write_text(key)
+        (base / "public.crt").write_text(mark + rest)
         port, limited_port, closed_port = free_ports(3)
         endpoint = f"https://127.0.0.1:{limited_port if shape else port}"
         env = {"PATH": os.environ["PATH"], "HOME": str(base / "home"), "PYTHONPATH": str(ROOT), **CLOSED}
@@ -173,7 +174,7 @@ def scene_of(shape: Shape | None) -> Iterator[Scene]:
         stack.callback(server.kill)
         if shape:
             stack.enter_context(long_link(limited_port, port, shape))
-        peers.wait_until(lambda: not subprocess.call(["s5cmd", "-r", "0", "ls"], env=env, **quiet), "MinIO answers", 60)
+        peers.wait_until(lambda: not subprocess.call(["s5cmd", "-r", "0", "ls"], env=env, **quiet), "MinIO answers", 20)
         scene = Scene(base / "home", env, shape)
         scene.lose_machine()
         yield scene

@@ -4,6 +4,7 @@ Each chunk is hashed once and written once. The file is right if the chunks' dig
 interrupted download leaves holes, so a later attempt asks for the chunks that end with zeros, and hashes the others.
 """
 
+import math
 import os
 import threading
 import time
@@ -37,14 +38,13 @@ class UnorderedFile:
         self._files = files
         self._stopped = stopped
         self._leaves = bytearray(chunk_count(part.size) * DIGEST_BYTES)
-        self._received_at = 0.0  # monotonic; when the last chunk arrived
+        self._failing_since = math.inf  # monotonic; the first failure since the last chunk
         self._receiving = threading.Lock()
         self._has_ended = False
         self.read_bytes = 0
 
     def download(self, text: str, held_bytes: int) -> bool:
         """Complete a file whose plain hash is `text`. Returns False if the agent sends this part only in order."""
-        self._received_at = time.monotonic()
         while True:
             try:
                 if held_bytes:  # hashing them takes long, so first ask without downloading anything
@@ -52,10 +52,10 @@ class UnorderedFile:
                         return False
                     self._hash_held(held_bytes)
                     held_bytes = 0
-                    self._received_at = time.monotonic()
                 return self._request(text, self._hashed_spans())
             except AgentResponseError as error:
-                self._source.await_bucket(error, self._received_at)
+                self._failing_since = min(self._failing_since, time.monotonic())
+                self._source.await_bucket(error, self._failing_since)
 
     def is_right(self) -> bool:
         return root_digest(self._part.size, ChunkList(self._leaves)) == self._part.digest
@@ -113,7 +113,7 @@ class UnorderedFile:
                 if line.get("more"):
                     chunk = client.read_block(buffer[: line["bytes"]])
                     self.read_bytes += len(chunk)
-                    self._received_at = time.monotonic()
+                    self._failing_since = math.inf
                     return line["at"], chunk
             except BaseException:
                 self._has_ended = True
