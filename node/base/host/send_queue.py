@@ -7,12 +7,15 @@ long link stays full.
 
 import math
 import socket
+import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass
 
 SECONDS = 0.125  # one write and the kernel's queue last this long, which covers a late wakeup on a busy machine
 BYTES_MIN, BYTES_MAX = 16 << 10, 1 << 30  # one TLS record; the option is a C int
+# conda-forge's Python, which the bundle has, is built with the headers of Linux 3.10. 25 is from linux/tcp.h.
+NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
 
 
 @dataclass(slots=True)
@@ -26,7 +29,7 @@ class SendQueue:
         self.recent_bytes *= math.exp(self._limited_at - now)
         self._limited_at = now
         size_bytes = min(BYTES_MAX, max(BYTES_MIN, int(self.recent_bytes * SECONDS)))
-        if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        if NOTSENT_LOWAT is not None:
             with suppress(OSError):
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size_bytes)
+                sock.setsockopt(socket.IPPROTO_TCP, NOTSENT_LOWAT, size_bytes)
         return size_bytes
