@@ -7,13 +7,20 @@ from contextlib import suppress
 
 NICE = 5  # as in the systemd unit. A thread with a much lower priority would be preempted for long with the GIL held.
 
+_is_urgent = threading.Event()
+
+
+def stop_yielding() -> None:
+    """Let later threads keep their priority. During a notice, saving matters more than computing."""
+    _is_urgent.set()
+
 
 def yield_to_programs() -> None:
-    """Lower the priority of the calling thread for the rest of its life, unless the process has raised its own.
+    """Lower the priority of the calling thread for the rest of its life.
 
-    The agent raises it during a notice. Only Linux has a nice value for each thread (setpriority(2)).
+    Only Linux has a nice value for each thread (setpriority(2)). A priority that an operator has raised stays.
     """
-    if sys.platform != "linux":
+    if sys.platform != "linux" or _is_urgent.is_set():
         return
     with suppress(OSError):
         if 0 <= os.getpriority(os.PRIO_PROCESS, os.getpid()) < NICE:

@@ -5,8 +5,9 @@ https://docs.aws.amazon.com/AmazonS3/latest/userguide/checking-object-integrity-
 """
 
 import base64
-import zlib
 from collections.abc import Iterable, Iterator
+
+from zlib_ng import zlib_ng  # ten times as fast as the zlib of most Pythons
 
 from node.objectstore.session import PIECE_BYTES, Body, Checksum, unretried
 
@@ -39,7 +40,7 @@ def with_trailer(body: Body, slices: Iterable[memoryview]) -> Iterator[bytes | m
     for content in slices:
         if at % PIECE_BYTES == 0:
             yield (_END if at else b"") + _head(min(PIECE_BYTES, body.size - at))
-        crc = zlib.crc32(content, crc)
+        crc = zlib_ng.crc32(content, crc)
         at += len(content)
         yield content
     unretried(body.source.check)

@@ -1,7 +1,7 @@
 """Runs the large requests of one bucket, for all files together, as many at once as its link rewards.
 
-A file hands its parts to a `Lane`, and waits: `pool.uploads.run(send_part, numbers)`. The files take turns, so a large
-one delays another by one request at most. Each request holds one buffer of 1 MiB, whatever its size. Small requests,
+A file hands its parts to a `Lane`, and waits: `pool.uploads.run(send_part, numbers)`. The files take turns, so each
+delays another by one request at most. Each request holds one buffer of 1 MiB, whatever its size. Small requests,
 such as those for leases and listings, never enter the pool.
 
 Each direction has its own limit, because many links are much faster in one of them.
@@ -19,6 +19,7 @@ from protocol.links.concurrency import Concurrency
 from storage.thread_priority import yield_to_programs
 
 SMALL_BYTES_MAX = 1 << 20  # such a request is bound by latency, and runs in its caller's thread
+SPARE_REQUESTS, SPARE_BYTES_MAX = 2, 16 << 20  # beyond the limit, so that a pack or a segment waits for no large part
 SAMPLE_SECONDS = 0.15
 SAMPLE_BYTES_PER_REQUEST = 256 << 10  # a shorter sample would mostly show the sockets' buffers
 RATE_SECONDS = 2.0  # `bytes_per_second` is the mean of about this period
@@ -44,8 +45,9 @@ class _Sample:
 class Lane:
     """The requests of one direction. Thread-safe. It has threads only while it has requests."""
 
-    def __init__(self, concurrency: Concurrency) -> None:
-        self._concurrency = concurrency
+    def __init__(self, streams: int) -> None:
+        self._concurrency = Concurrency(streams, streams) if streams else Concurrency()
+        self._spare = threading.Semaphore(0 if streams else SPARE_REQUESTS)
         self._lock = threading.Lock()
         self._turns: deque[_Batch] = deque()  # those with waiting requests
         self._threads = 0
@@ -69,7 +71,7 @@ class Lane:
             with self._lock:
                 if not self._threads:
                     self._sample = _Sample(time.monotonic())
-                self._turns.appendleft(batch)
+                self._turns.append(batch)
                 self._start_threads()
             batch.ended.wait()
         except BaseException as error:  # Ctrl-C, or no thread could start
@@ -83,6 +85,11 @@ class Lane:
         """Return the result of one request. Only a large one waits for its turn."""
         if size_bytes <= SMALL_BYTES_MAX:
             return request()
+        if self._threads >= self.limit and size_bytes <= SPARE_BYTES_MAX and self._spare.acquire(blocking=False):
+            try:
+                return request()
+            finally:
+                self._spare.release()
         results: list[Result] = []
         self.run(lambda _: results.append(request()), [None])
         return results[0]
@@ -165,8 +172,8 @@ class RequestPool:
     """The lanes of one bucket. `streams` is a user's fixed number of requests in each, or 0 for an adaptive one."""
 
     def __init__(self, streams: int = 0) -> None:
-        self.uploads = Lane(Concurrency(streams, streams) if streams else Concurrency())
-        self.downloads = Lane(Concurrency(streams, streams) if streams else Concurrency())
+        self.uploads = Lane(streams)
+        self.downloads = Lane(streams)
 
     def throttled(self) -> None:
         """Run fewer requests, because the store has asked for that."""

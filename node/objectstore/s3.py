@@ -36,10 +36,12 @@ from node.objectstore.bucket import (
     seconds_in,
 )
 from node.objectstore.checksums import trailer_headers
-from node.objectstore.session import Body, Checksum, Request, seconds_of
+from node.objectstore.session import DAMAGE_CODES, Body, Checksum, Request, seconds_of
 from node.objectstore.values import (
     BucketDeniedError,
     BucketError,
+    BucketUnavailableError,
+    BucketUnusableError,
     Info,
     Noncurrent,
     ObjectConflictError,
@@ -236,21 +238,25 @@ class S3(Bucket):
                 self.takes_extra_parts = False
         return upload
 
-    def _probe_crc(self, key: str, upload: str, plan: Plan) -> bool:
+    def _probe_crc(self, key: str, upload: str, plan: Plan) -> bool | None:
         """Return whether the store accepts the label with a right CRC, and rejects it with a wrong one.
 
         Some stores ignore the CRC, or store the framing as content. The real label then replaces that part.
+        Returns None if a passing failure leaves that open.
         """
         label = Body.of(_label_part(plan), paced=False)
         for checksum in (Checksum.CRC, Checksum.WRONG_CRC):
             body = replace(label, checksum=checksum)
             request = Request("PUT", key, trailer_headers(body), body, is_probe=True)
             try:
-                self._call(request, "upload_part", UploadId=upload, PartNumber=len(plan.ranges))
-            except RequestAbortedError:
+                self._send_part(request, upload, len(plan.ranges))
+            except RequestAbortedError, BucketUnusableError:
                 raise
+            except BucketUnavailableError:
+                return None
             except BucketError as error:
-                return checksum is Checksum.WRONG_CRC and error.status == 400
+                names_damage = error.store_code in DAMAGE_CODES or bool(_ABOUT_CHECKSUMS.search(str(error)))
+                return checksum is Checksum.WRONG_CRC and names_damage
         return False
 
     def _put_label(self, key: str, upload: str, number: int, content: bytes) -> bool:
@@ -268,11 +274,19 @@ class S3(Bucket):
 
     def put_part(self, key: str, upload: str, number: int, body: Body) -> Part:
         if self.verifies_crc and body.paced:
-            body = replace(body, checksum=Checksum.CRC)
-            request = Request("PUT", key, trailer_headers(body), body)
-        else:
-            request = Request("PUT", key, body_headers(body, body.md5()), body)
-        return Part(body.size, _etag_in(self._call(request, "upload_part", UploadId=upload, PartNumber=number)))
+            framed = replace(body, checksum=Checksum.CRC)
+            try:
+                return self._send_part(Request("PUT", key, trailer_headers(framed), framed), upload, number)
+            except BucketError as error:
+                if isinstance(error, BucketUnusableError) or error.status not in (400, 411, 501):
+                    raise
+                self.verifies_crc = False  # a gateway may accept the framing only for a part as small as the label
+        return self._send_part(Request("PUT", key, body_headers(body, body.md5()), body), upload, number)
+
+    def _send_part(self, request: Request, upload: str, number: int) -> Part:
+        assert request.body is not None
+        answer = self._call(request, "upload_part", UploadId=upload, PartNumber=number)
+        return Part(request.body.size, _etag_in(answer))
 
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]

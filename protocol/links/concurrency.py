@@ -6,6 +6,7 @@ to its earlier value unless the throughput follows. For example, with 90 MB/s pe
 trials of 8 and 16 succeed, and that of 32 fails.
 """
 
+import math
 from dataclasses import dataclass
 
 from protocol.backoff import backoff
@@ -15,7 +16,7 @@ REQUESTS_MAX = 64  # 5.8 GB/s on S3, which is more than one interpreter encrypts
 BYTES_PER_SECOND_PER_ADDED = 1 << 20  # a trial adds no more parts of 8 MiB than the link carries in eight seconds
 GAIN_SHARE = 0.35  # of the gain that the added requests would bring on an unlimited link
 TRIAL_SECONDS = 2.0  # a distant store needs this long for the handshakes and TCP's slow start
-REST_SECONDS_MIN, REST_SECONDS_MAX = 2.0, 60.0  # after failed trials
+REST_SECONDS_MIN, REST_SECONDS_MAX = 0.5, 60.0  # after failed trials
 SLOW_SECONDS = 4.0  # the limit shrinks if the throughput stays below half for this long
 THROTTLED_SECONDS = 1.0  # the rejections of requests that ran at the same time count once
 
@@ -39,19 +40,25 @@ class Concurrency:
         self._failed_trials = 0
         self._rests_until = 0.0
         self._proven_bytes_per_second = 0.0  # the throughput that justified the present limit
+        self._plausible_bytes_per_second = math.inf  # the last observation, scaled to the present limit
         self._slow_since: float | None = None
         self._throttled_until = 0.0
 
     def observe(self, bytes_per_second: float, now: float) -> None:
         """Adapt to the throughput of a short period in which `limit` requests were running."""
+        limit = self.limit
         if self._trial is not None:
             self._judge(self._trial, bytes_per_second, now)
         self._shrink_if_slow(bytes_per_second, now)
         if self._trial is None and self._slow_since is None and now >= self._rests_until:
-            self._grow(bytes_per_second, now)
+            # Empty buffers on the way accept a burst. No trial could exceed such a throughput.
+            self._grow(min(bytes_per_second, self._plausible_bytes_per_second), now)
+        self._plausible_bytes_per_second = bytes_per_second * max(1, self.limit / limit)
 
     def observe_few(self, bytes_per_second: float, running: int, now: float) -> None:
-        """Like `observe`, for a period with too little work for more requests. The limit can only shrink."""
+        """Like `observe`, for a period with too little work for more requests. It starts no trial."""
+        if self.limit < self._least and now >= self._rests_until:
+            self._grow(bytes_per_second, now)
         self._shrink_if_slow(bytes_per_second * max(1, self.limit / running), now)
 
     def throttled(self, now: float) -> None:

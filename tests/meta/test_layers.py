@@ -157,6 +157,7 @@ ONLY = {
     "compression": "node/peers/content/byte_planes.py",
     "jeepney": "node/base/host/logind.py",
     "wcmatch": "node/ingest/root/patterns.py",
+    "zlib_ng": "node/objectstore/checksums.py",
     "cronsim": "node/config/cron.py",
     "psutil": "node/agent/health/metrics.py node/commands/workflows/background.py node/commands/workflows/lifecycle.py",
 }

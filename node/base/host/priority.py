@@ -4,6 +4,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from storage.thread_priority import stop_yielding
+
 NICE = -10
 
 
@@ -14,6 +16,7 @@ def raise_priority(supervised: bool) -> None:
     session; see "The autogroup feature" in sched(7). So the session's priority is raised too, if this process or its
     supervising parent leads it. Any other session would keep the priority after the agent has exited.
     """
+    stop_yielding()
     if os.getsid(0) == (os.getppid() if supervised else os.getpid()):
         with suppress(OSError):
             Path("/proc/self/autogroup").write_text(str(NICE))

@@ -18,7 +18,7 @@ from tests.support.disks.trees import write
 @pytest.mark.costly
 def test_a_part_of_several_ranges_is_staged_only_if_its_last_range_is_right(tmp_path):
     block = some_bytes(1_000_003)  # no two ranges begin alike
-    content = block * (downloads.RANGE_BYTES // len(block) + 2)
+    content = block * (downloads.RANGE_BYTES_MIN // len(block) + 2)
     record = record_of(content)
     blobstore = Bench(tmp_path).blobstore
     write(tmp_path / "volume" / VOLUME, b"1")

@@ -103,6 +103,23 @@ def test_a_store_that_ignores_or_rejects_a_crc_gets_md5s(store, status):
 
 
 @pytest.mark.system
+@pytest.mark.parametrize("code", ["RequestTimeout", "InvalidArgument"])
+def test_another_rejection_of_the_wrong_crc_proves_nothing(store, code):
+    def rule(asked, forward):
+        is_wrong = verifying(asked, lambda: None) is not None
+        return error(400, code) if is_wrong else forward()
+
+    store.gate.rule = rule
+    assert uploaded(store) == (2, 0)
+
+
+@pytest.mark.system
+def test_a_gateway_that_takes_only_small_framed_parts_gets_md5s(store):
+    store.gate.fail(100, error(411, "Length"), lambda asked: is_content(asked) and "x-amz-trailer" in asked.headers)
+    assert uploaded(store)[0] > 2
+
+
+@pytest.mark.system
 def test_a_part_that_is_damaged_on_its_way_is_sent_again(store):
     def damaged(asked, forward):
         asked.body = asked.body[:500] + bytes([asked.body[500] ^ 1]) + asked.body[501:]

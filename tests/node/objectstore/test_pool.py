@@ -10,6 +10,7 @@ import pytest
 from node.objectstore import pool
 from node.objectstore.pool import SMALL_BYTES_MAX, RequestPool
 from protocol.links.concurrency import REQUESTS_MAX
+from storage import thread_priority
 from storage.thread_priority import NICE
 
 
@@ -56,7 +57,7 @@ def test_all_files_share_one_limit():
     assert (len(requests.started), requests.most_running) == (40, 3)
 
 
-def test_a_later_file_gets_the_next_request_and_then_takes_turns():
+def test_a_later_file_takes_turns_with_an_earlier_one():
     lane, requests = RequestPool(1).uploads, Requests()
     with ThreadPoolExecutor() as callers:
         callers.submit(lane.run, requests, "abcd")
@@ -64,7 +65,7 @@ def test_a_later_file_gets_the_next_request_and_then_takes_turns():
         callers.submit(lane.run, requests, "XY")
         await_batches(lane, 2)
         requests.release(6)
-    assert "".join(requests.started) == "aXbYcd"
+    assert "".join(requests.started) == "abXcYd"
 
 
 def test_small_requests_and_downloads_do_not_wait_for_large_uploads():
@@ -75,6 +76,15 @@ def test_small_requests_and_downloads_do_not_wait_for_large_uploads():
         assert lanes.uploads.call(lambda: "lease", SMALL_BYTES_MAX) == "lease"
         assert lanes.downloads.call(lambda: "part", SMALL_BYTES_MAX + 1) == "part"
         requests.release(2)
+
+
+def test_a_pack_does_not_wait_for_large_parts():
+    lane, requests = RequestPool().uploads, Requests()
+    with ThreadPoolExecutor() as callers:
+        callers.submit(lane.run, requests, range(10))
+        requests.await_started(lane.limit)
+        assert [lane.call(lambda: "pack", 8 << 20) for _ in range(3)] == ["pack"] * 3
+        requests.release(10)
 
 
 def test_an_error_starts_no_further_request_and_is_raised_after_the_running_ones():
@@ -135,8 +145,11 @@ def test_a_host_without_spare_threads_slows_a_file_or_fails_it(monkeypatch):
         lane.run(done.append, range(10))
 
 
-def test_requests_yield_to_programs_and_their_caller_keeps_its_priority():
+def test_requests_yield_to_programs_and_their_caller_keeps_its_priority(monkeypatch):
+    monkeypatch.setattr(thread_priority, "_is_urgent", threading.Event())
     before = os.getpriority(os.PRIO_PROCESS, 0)
     inside = RequestPool().uploads.call(lambda: os.getpriority(os.PRIO_PROCESS, 0), SMALL_BYTES_MAX + 1)
     assert inside == (NICE if 0 <= before < NICE else before)
     assert os.getpriority(os.PRIO_PROCESS, 0) == before
+    thread_priority.stop_yielding()
+    assert RequestPool().uploads.call(lambda: os.getpriority(os.PRIO_PROCESS, 0), SMALL_BYTES_MAX + 1) == before

@@ -57,6 +57,23 @@ def test_a_trial_waits_for_connections_that_start_slowly():
     assert concurrency.limit == 16
 
 
+def test_a_burst_into_empty_buffers_does_not_make_the_next_trial_fail():
+    link = Link(3 * MB, 1000 * MB)
+    link.limits(0.2)
+    link.concurrency.observe(100 * MB, link.now)
+    assert link.limits(0.4) == [32, 64]
+
+
+def test_files_with_one_request_each_end_the_effect_of_throttling():
+    concurrency = Concurrency()
+    for second in (100, 102):
+        concurrency.throttled(second)
+    assert concurrency.limit == 1
+    for second in (104, 105, 106):
+        concurrency.observe_few(90 * MB, 1, second)
+    assert concurrency.limit == REQUESTS_MIN
+
+
 def test_the_limit_follows_a_link_that_becomes_slow_and_fast_again():
     link = Link(90 * MB, 10_000 * MB)
     link.limits(5)
