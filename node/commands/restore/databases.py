@@ -20,8 +20,9 @@ import numpy as np
 from blake3 import blake3
 
 from node.capture.watch.content import blocks
-from node.commands.restore.source import PARTS_AT_ONCE, ShownSource, Source, in_threads
+from node.commands.restore.source import ShownSource, Source
 from node.commands.restore.staging import CREATE
+from node.commands.restore.threads import PARTS_AT_ONCE, in_threads
 from node.commands.workflows.free_space import require_space
 from storage import presence
 from storage.files import FileLayer

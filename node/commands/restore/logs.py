@@ -7,7 +7,7 @@ with such a file as a run, even a hidden one, so staged and set-aside event file
 import os
 import shutil
 import tempfile
-from contextlib import closing, suppress
+from contextlib import closing
 
 from blake3 import blake3
 
@@ -16,6 +16,7 @@ from node.commands.restore.plan import Plan
 from node.commands.restore.source import READ_ERRORS, Source
 from node.commands.restore.staging import UNFINISHED, PartReader
 from node.saves.names import is_log, mentions_log
+from protocol.errors import Code, code_of
 from storage.errors import FileChangingError
 from storage.snapshots.entries import RESTORING, Entry
 from storage.snapshots.index import Index
@@ -40,10 +41,13 @@ def update_logs(root: str, source: Source, index: Index, plan: Plan) -> int:
     added: dict[str, int] = {}
     for number, entry in enumerate(plan.staged):
         if entry.path in differing and _may_grow(entry.path):
-            with suppress(OSError, FileChangingError, *READ_ERRORS):  # the plan then replaces the whole file
+            try:
                 added[entry.path] = _append(root, source, index, entry)
                 plan.touched += [entry]
                 continue
+            except (OSError, FileChangingError, *READ_ERRORS) as error:  # the plan then replaces the whole file
+                if code_of(error) is Code.BUCKET_UNAVAILABLE:  # each further log would wait as long
+                    raise
         if entry.type != "d" and EVENTS in entry.path:
             plan.aliases[entry.path] = f"{UNFINISHED}/log{number}"
     plan.staged = [entry for entry in plan.staged if entry.path not in added]

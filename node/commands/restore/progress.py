@@ -23,7 +23,6 @@ class RestoreProgress:
     def __init__(self, wait_seconds: float = 0.0, say: Callable[[str], None] = lambda message: None) -> None:
         self.wait_seconds = wait_seconds
         self.gained_at = -math.inf  # monotonic
-        self.has_given_up = False  # a wait for the bucket has ended without success
         self._say = say
         self._lock = threading.Lock()
         self._name = ""
@@ -68,7 +67,6 @@ class RestoreProgress:
         if error.code is not Code.BUCKET_UNAVAILABLE or not self.wait_seconds or is_abandoned():
             raise error
         if self.is_overdue(since):
-            self.has_given_up = True
             message = f"{error}; gave up after {self.wait_seconds:g} s without progress. Run the same line again later"
             raise AgentResponseError(message, code=error.code) from error
         with self._lock:

@@ -4,7 +4,8 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from node.commands.restore.source import READ_ERRORS, UNLISTED, Source, in_threads
+from node.commands.restore.source import READ_ERRORS, UNLISTED, Source
+from node.commands.restore.threads import in_threads
 from storage.snapshots.entries import Entry, InvalidSnapshotError, path_problem
 from storage.snapshots.listing import Listing
 
@@ -19,11 +20,15 @@ def listing_of_shares(
     merged.index.checkpoints[path] = 0
 
     def read(host: int) -> Listing | None:
+        share = replace(source, snapshot=shares[host])
         try:
-            return replace(source, snapshot=shares[host]).listing()
+            listing = share.listing()
         except READ_ERRORS as error:
             source.missing[UNLISTED] = f"the index of host {host} in {path} is lost: {source.tolerate(error)}"
             return None
+        source.has_unordered = share.has_unordered
+        source.parts_at_once = share.parts_at_once
+        return listing
 
     for listing in reversed(in_threads(read, range(len(shares)), threading.Event())):
         if listing is None:

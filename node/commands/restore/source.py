@@ -3,16 +3,15 @@
 import math
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import AgentResponseError
 from node.commands.restore.progress import RestoreProgress
+from node.commands.restore.threads import PARTS_AT_ONCE, connected, in_threads, is_abandoned
 from node.commands.restore.withheld import drop_withheld
 from node.commands.workflows.progress import Position, ProgressLine
 from protocol.chunks import digest_of
@@ -23,7 +22,6 @@ from storage.snapshots.entries import InvalidSnapshotError
 from storage.snapshots.index import Index, Part, parse_index
 from storage.snapshots.listing import PAGE_BYTES_MAX, Listing, Subset
 
-PARTS_AT_ONCE = 6  # hides the round trips of small parts; the agent splits a large part among its holders
 BUCKET_PARTS_AT_ONCE = 32  # the agent's pool decides how many of them are downloaded at once
 UNLISTED = "*"  # among missing paths, it stands for the files whose names are lost
 # Errors of this machine or of the request. An older snapshot or a part of this one would be a wrong answer to them.
@@ -32,34 +30,6 @@ LOCAL_CODES = (
     *(Code.INTERNAL_ERROR, Code.AGENT_BUSY, Code.AGENT_STOPPING, Code.UNSUPPORTED_REQUEST),
 )
 READ_ERRORS = (AgentResponseError, InvalidSnapshotError)
-_FAILED: ContextVar[tuple[threading.Event, ...]] = ContextVar("failed", default=())  # of the enclosing `in_threads`
-
-
-def in_threads[Item, Result](
-    work: Callable[[Item], Result], items: Iterable[Item], failed: threading.Event, at_once: int = PARTS_AT_ONCE
-) -> list[Result]:
-    """Work on several parts at once. The first failure, or Ctrl-C, sets `failed`, at which `work` must return early."""
-    events = (*_FAILED.get(), failed)
-
-    def attempt(item: Item) -> Result:
-        _FAILED.set(events)
-        try:
-            return work(item)
-        except BaseException:
-            failed.set()
-            raise
-
-    failed.clear()
-    with ThreadPoolExecutor(at_once) as threads:
-        try:
-            return list(threads.map(attempt, items))
-        finally:
-            failed.set()
-
-
-def _is_abandoned() -> bool:
-    """Whether the work of this thread is no longer needed, because of another thread's failure or Ctrl-C."""
-    return any(failed.is_set() for failed in _FAILED.get())
 
 
 @dataclass(slots=True)
@@ -99,7 +69,7 @@ class Source:
         `text` is the plain hash that the part must have, and `skip` has the ranges that are not needed.
         """
         request = {"name": self.name, "snapshot": self.snapshot, "digest": part.digest.hex()}
-        with Client(self.directory) as client:
+        with connected(self.directory) as client:
             facts = client.ask("part", **request, unordered=True, skip=skip)
             yield client if facts.get("unordered") and facts["blake3"] == text else None
 
@@ -117,7 +87,7 @@ class Source:
 
     def await_bucket(self, error: AgentResponseError, since: float) -> None:
         """Pause before a failed read is repeated, or raise its error; see `RestoreProgress.await_bucket`."""
-        self.progress.await_bucket(error, since, _is_abandoned)
+        self.progress.await_bucket(error, since, is_abandoned)
 
     def advance(self, count_bytes: int) -> None:
         """Report that more bytes of the snapshot have arrived. Any thread may call this."""
@@ -145,7 +115,9 @@ class Source:
             try:
                 with closing(self._request(part, request, is_continued)) as blocks:
                     for block in blocks:
-                        fresh = memoryview(block)[max(0, at - offset) : max(0, end - offset) if end else None]
+                        known_bytes = max(0, at - offset)
+                        wanted_bytes = max(0, end - offset) if end else len(block)
+                        fresh = memoryview(block)[known_bytes:wanted_bytes]
                         offset += len(block)
                         at += len(fresh)
                         if fresh:
@@ -162,7 +134,7 @@ class Source:
         request["digest"] = part.digest.hex() if part else ""
         if self.is_artifact:
             request["artifact"] = True
-        with Client(self.directory) as client:
+        with connected(self.directory) as client:
             facts = client.ask("part", **request)
             self.agent_directories += facts.get("agent_directories", ())
             self.superseded_directories += facts.get("superseded_directories", ())

@@ -22,7 +22,8 @@ from node.base.ipc.errors import AgentResponseError
 from node.capture.watch.content import blocks
 from node.commands.restore.marks import Marks
 from node.commands.restore.plan import is_copy_of
-from node.commands.restore.source import LOCAL_CODES, READ_ERRORS, Source, in_threads
+from node.commands.restore.source import LOCAL_CODES, READ_ERRORS, Source
+from node.commands.restore.threads import in_threads
 from node.commands.restore.unordered import UnorderedFile
 from node.commands.workflows.free_space import require_space
 from protocol.errors import Code
@@ -236,12 +237,10 @@ class Staging:
         path = f"{self._top}/{_unfinished_path(entry)}" if _is_resumable(entry) else target
         fd = os.open(path, CREATE, entry.mode & 0o777 | 0o600)
         try:
-            text = self._copy_unordered(reader, piece, fd)
-            if text is None:
-                text = self._copy(reader, piece, fd)
+            is_right = self._copy(reader, piece, fd)
             if self._failed.is_set() or not _is_one_piece(entry):
                 return
-            if text == entry.text:
+            if is_right:
                 if path != target:
                     os.rename(path, target)
                 set_attributes(fd, entry)
@@ -257,25 +256,22 @@ class Staging:
             raise _wrong_content(entry)
         self._write(reader, piece._replace(held=0))  # a crash of the machine may have damaged the earlier bytes
 
-    def _copy_unordered(self, reader: PartReader, piece: _Piece, fd: int) -> str | None:
-        """Like `_copy`, but return "" for wrong content, and None if the piece must be read in order instead."""
+    def _copy(self, reader: PartReader, piece: _Piece, fd: int) -> bool:
+        """Write the missing bytes of a piece, unless another thread fails. Return whether it has its file's hash."""
         is_whole_part = _is_resumable(piece.entry) and piece.length == reader.part.size
-        if not (is_whole_part and self._source.has_unordered) or reader.failure:
-            return None
-        file = UnorderedFile(fd, reader.part, self._source, self._files, self._failed)
-        try:
-            if not file.download(piece.entry.text, piece.held):
-                return None
-        except AgentResponseError as error:
-            if error.code in (*LOCAL_CODES, Code.BUCKET_UNAVAILABLE):
-                raise
-            return None  # the other sources are tried then, such as the trash
-        finally:
-            reader.read_bytes += file.read_bytes
-        return piece.entry.text if file.is_right() else ""
+        if is_whole_part and self._source.has_unordered and not reader.failure:
+            file = UnorderedFile(fd, reader.part, self._source, self._files, self._failed)
+            try:
+                if file.download(piece.entry.text, piece.held):
+                    return file.is_right()
+            except AgentResponseError as error:  # a read in order also tries the other sources
+                if error.code in (*LOCAL_CODES, Code.BUCKET_UNAVAILABLE):
+                    raise
+            finally:
+                reader.read_bytes += file.read_bytes
+        return self._copy_in_order(reader, piece, fd)
 
-    def _copy(self, reader: PartReader, piece: _Piece, fd: int) -> str:
-        """Write the missing bytes of a piece, unless another thread fails. Return the hash of the whole piece."""
+    def _copy_in_order(self, reader: PartReader, piece: _Piece, fd: int) -> bool:
         hasher = blake3()
         for earlier in blocks(fd, 0, piece.held):
             hasher.update(earlier)
@@ -291,7 +287,7 @@ class Staging:
                 unsynced = at
                 self._mark(reader, piece, at)
         self._mark(reader, piece, at)
-        return piece.entry.text if reader.is_verified(piece) else hasher.hexdigest()
+        return reader.is_verified(piece) or hasher.hexdigest() == piece.entry.text
 
     def _mark(self, reader: PartReader, piece: _Piece, at: int) -> None:
         if _is_marked(piece.entry):

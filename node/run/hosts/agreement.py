@@ -159,7 +159,7 @@ class Agreement:
             try:
                 restore(aside)
             except SporeError as error:
-                if error.code in (*LOCAL_CODES, Code.CONFLICT) or resumption.progress.has_given_up:
+                if error.code in (*LOCAL_CODES, Code.CONFLICT, Code.BUCKET_UNAVAILABLE):
                     raise
                 return str(error).encode("ascii", "replace").decode()  # other characters would overfill a note
             finally:

@@ -136,7 +136,12 @@ class SaveDownload:
             return checkpoint / path if path in present else staged / path
 
         # Of other ranks' shards, this host gets only the byte ranges that it reads. The rest are holes.
-        download.sparse(needs, staged, locate_metadata)
+        def download_sparse() -> None:
+            for path in needs.sparse:
+                (staged / path).unlink(missing_ok=True)  # an outage has interrupted it
+            download.sparse(needs, staged, locate_metadata)
+
+        self.progress.patiently(download_sparse)
         if needs.is_partial:
             download.mark_partial(staged)
 

@@ -341,7 +341,9 @@ class WatchHandler:
         if damaged:
             return facts, remains_of(self.agent, record)
         if unordered:
-            chunks = await self._downloads.open_unordered(record, skipped_spans("part", skip or []))
+            skipped = skipped_spans("part", skip or [])
+            is_trashed = await asyncio.to_thread(self.agent.blobstore.trash.has, record.digest)  # it needs no bucket
+            chunks = None if is_trashed else await self._downloads.open_unordered(record, skipped)
             facts |= {"blake3": record.blake3.hex(), "unordered": chunks is not None}
             return facts, chunks or no_chunks()
         if not (digest or artifact):

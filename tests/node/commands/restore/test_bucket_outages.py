@@ -11,7 +11,8 @@ from node.base.ipc.errors import AgentResponseError, CommandError
 from node.commands.restore import progress as progress_module
 from node.commands.restore import source as source_module
 from node.commands.restore.progress import RestoreProgress
-from node.commands.restore.source import Source, in_threads
+from node.commands.restore.source import Source
+from node.commands.restore.threads import in_threads
 from node.run.hosts import resume_point
 from node.run.restoring import resume
 from protocol.errors import Code
