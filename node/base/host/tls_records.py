@@ -1,4 +1,4 @@
-"""Reads many bytes from a TLS socket, with few wakeups and no copy under the GIL.
+"""Moves many bytes through a TLS socket, with few wakeups and no copy under the GIL.
 
 Reading takes one call per 16 KiB record (cpython#81536), so that loop is as short as possible. A reader of many bytes
 is woken once, and not for each packet.
@@ -8,13 +8,18 @@ import io
 import select
 import socket
 import ssl
-from contextlib import suppress
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 RECORD_BYTES = 16 << 10  # the maximum payload of a TLS record
+_CORKED_BYTES_MIN = 128 << 10  # a cork holds up to 64 KiB back, which must not fill half of a `SendQueue`
 _GATHERED_BYTES = 512 << 10  # a large read sleeps until this much has arrived
 _BEGUN_BYTES = RECORD_BYTES + 512  # this much of the expected data may already be buffered as a partial record
 _GATHER_MS = 100  # wait for a large read; then take what has arrived, so that a slow peer shows progress
+# Each record releases the GIL. Dozens of threads in that loop would spend more time on handing it over than on TLS.
+_DECRYPTING = threading.Lock()
 
 
 class RecordReader:
@@ -71,6 +76,10 @@ class BulkSocket(ssl.SSLSocket):
     A read that is larger than the client's own buffer is for a response's content, so that many bytes are due.
     """
 
+    def send(self, data: Any, flags: int = 0) -> int:
+        with corked(self, len(data)):
+            return super().send(data, flags)
+
     def recv_into(self, buffer: Any, nbytes: int | None = None, flags: int = 0) -> int:
         timeout_seconds = self.gettimeout()
         if nbytes or flags or not timeout_seconds or len(buffer) <= io.DEFAULT_BUFFER_SIZE:
@@ -78,13 +87,34 @@ class BulkSocket(ssl.SSLSocket):
         reader, view = RecordReader(self), memoryview(buffer)
         self.setblocking(False)
         try:
-            while not (count := reader.read_into(view)):
+            while True:
+                with _DECRYPTING:
+                    count = reader.read_into(view)
+                if count:
+                    return count
                 reader.take(len(view), timeout_seconds)
-            return count
         except EOFError:
             return 0
         finally:
             self.settimeout(timeout_seconds)
+
+
+@contextmanager
+def corked(sock: socket.socket, count_bytes: int) -> Iterator[None]:
+    """Join the records of a large write into full packets. Otherwise each would be a packet of its own."""
+    if count_bytes <= _CORKED_BYTES_MIN:
+        yield
+        return
+    _cork(sock, True)
+    try:
+        yield
+    finally:
+        _cork(sock, False)
+
+
+def _cork(sock: socket.socket, is_corked: bool) -> None:
+    with suppress(OSError, AttributeError):  # only Linux has this option
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, is_corked)
 
 
 def await_event(sock: socket.socket, event: int, timeout_seconds: float) -> None:

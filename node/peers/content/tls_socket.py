@@ -11,10 +11,9 @@ from contextlib import suppress
 from typing import Any
 
 from node.base.host.send_queue import SendQueue
-from node.base.host.tls_records import RecordReader, await_event
+from node.base.host.tls_records import RecordReader, await_event, corked
 from node.peers.pki.tls import CheckedContext
 
-_CORKED_BYTES_MIN = 128 << 10  # a cork holds up to 64 KiB back, which must not fill half of `limit_unsent`
 _DELIVERY = struct.Struct("=120xQ32xQQQ")  # tcpi_bytes_acked, tcpi_delivery_rate, tcpi_busy_time, tcpi_rwnd_limited
 _BUSY_AT, _TCP_INFO_BYTES = 168, 192  # offset of tcpi_busy_time, tcpi_rwnd_limited; size of struct tcp_info
 _ROUND_TRIP = struct.Struct("=68xI")  # tcpi_rtt, in microseconds
@@ -82,14 +81,8 @@ class TlsSocket:
 
     def send(self, view: memoryview, timeout_seconds: float) -> None:
         self._queue.recent_bytes += len(view)
-        if len(view) <= _CORKED_BYTES_MIN:
+        with corked(self._sock, len(view)):
             self._write(view, timeout_seconds)
-            return
-        self._cork(True)  # or each record would be a packet of its own
-        try:
-            self._write(view, timeout_seconds)
-        finally:
-            self._cork(False)
 
     def _write(self, view: memoryview, timeout_seconds: float) -> None:
         while view:
@@ -99,10 +92,6 @@ class TlsSocket:
                 await_event(self._sock, select.POLLOUT, timeout_seconds)
             except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:
                 raise BrokenPipeError("the other side closed the connection") from error
-
-    def _cork(self, is_corked: bool) -> None:
-        with suppress(OSError, AttributeError):  # only Linux has this option
-            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, is_corked)
 
     def abort(self) -> None:
         """Wake any thread that is blocked in a read or write."""

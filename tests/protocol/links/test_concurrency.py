@@ -45,15 +45,19 @@ def test_the_limit_stays_near_the_number_that_fills_the_link(total, usual):
     assert max(limits) == 2 * usual
 
 
+def test_noise_on_a_full_link_does_not_add_requests_for_good():
+    limits = Link(90 * MB, 200 * MB, noise=0.5).limits(3600)
+    assert max(limits) <= 16
+
+
 def test_a_slow_uplink_never_gets_more_requests_whatever_the_noise():
     assert set(Link(90 * MB, 0.5 * MB, noise=0.9).limits(600)) == {REQUESTS_MIN}
 
 
 def test_a_trial_waits_for_connections_that_start_slowly():
     concurrency = Concurrency()
-    for tenths in range(15):
-        concurrency.observe(40 * MB, 100 + tenths / 10)
-    concurrency.observe(80 * MB, 101.6)
+    for tenths in range(17):
+        concurrency.observe((40 if tenths < 10 else 80) * MB, 100 + tenths / 10)
     assert concurrency.limit == 16
 
 
