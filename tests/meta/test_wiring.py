@@ -11,7 +11,7 @@ pytestmark = pytest.mark.lint
 
 # For each reason, the attributes. None of them decides whether data is durable, or may be deleted.
 ALLOWED = {
-    "state that changes while the object lives": "abort known_leaf may_be_silent on_close phase",
+    "state that changes while the object lives": "abort known_leaf may_be_silent on_change on_close phase",
     "the daemon builds these services on a running agent": "inspect_for_peer notices remove_node",
     "known only once a run has its lease, or a job its limits": "download_pace send",
     "options of a mirror's tree, which its subclasses also set": "entering following warning_of",

@@ -22,6 +22,8 @@ MASK = (
     | inotify.IN_EXCL_UNLINK
     | inotify.FOLDER_ONLY
 )
+MOVES = inotify.IN_MOVED_FROM | inotify.IN_MOVED_TO
+CHANGES = inotify.IN_CLOSE_WRITE | inotify.IN_DELETE | MOVES | inotify.IN_Q_OVERFLOW  # of the content behind a name
 
 
 class Notifications:
@@ -32,7 +34,7 @@ class Notifications:
         self._folders: dict[int, str] = {}  # by watch descriptor; bounded by the kernel's limit
         self._inotify: inotify.Inotify | None = None
         self._poll = select.poll()
-        self.on_close: Callable[[str], None] = lambda name: None  # gets each written name, or "" for an overflow
+        self.on_change: Callable[[str, int], None] = lambda name, mask: None  # the name is "" for an overflow
         self.gap = "it may be on a network file system" if may_be_remote(Path(root)) else ""
         try:
             self._inotify = inotify.Inotify()
@@ -65,8 +67,8 @@ class Notifications:
             return
         for watch, mask, name in self._inotify.read(EVENTS_MAX):
             folder = "" if mask & inotify.IN_Q_OVERFLOW else self._folders.get(watch)
-            if mask & (inotify.IN_CLOSE_WRITE | inotify.IN_Q_OVERFLOW):
-                self.on_close(name)
+            if mask & CHANGES:
+                self.on_change(name, mask)
             if mask & inotify.IN_IGNORED:
                 self._folders.pop(watch, None)
             if folder is not None and name:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from node.base.files.paths import name_of
+from node.base.host.inotify import COOKIE_SHIFT, IN_MOVED_FROM, IN_MOVED_TO
 from node.capture.watch.rechecks import Rechecks
 from protocol.values import Digest
 from storage.blobstore.mappings import hides_writes
@@ -17,7 +18,8 @@ from storage.snapshots.entries import Entry
 from storage.snapshots.index import Part
 from storage.snapshots.stamps import REAL_STAMP_BIT, stamp_of
 
-CLOSES_MAX = 10_000  # remembered names; forgetting them only costs a second read of a renamed file
+NAMES_MAX = 10_000  # whose changes are remembered; forgetting them only costs a second read of a renamed file
+CHANGES_MAX = 3  # of one name: the two events of a move, and one more to show that there were others
 
 
 class Version(NamedTuple):
@@ -33,12 +35,20 @@ class Version(NamedTuple):
         return cls(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
 
 
+class Change(NamedTuple):
+    """An inotify event for a file of this name, in any directory."""
+
+    number: int
+    name: str
+    mask: int
+
+
 @dataclass(slots=True)
 class EarlyPart:
     entry: Entry  # as it was read; it is not listed
     part: Part
     is_withheld: bool
-    close_count: int  # of its `EarlyParts`, before the read
+    change_count: int  # of its `EarlyParts`, before the read
     is_missing: bool = False  # the last update did not find its file
 
 
@@ -48,9 +58,9 @@ class EarlyParts:
     def __init__(self, rechecks: Rechecks) -> None:
         self._rechecks = rechecks
         self._parts: dict[Version, EarlyPart] = {}
-        self._close_count = 0
-        self._last_closes: dict[str, int] = {}  # the count at the last close of each name
-        self._forgotten_count = 0  # the closes up to this count are unknown
+        self._change_count = 0
+        self._last_changes: dict[str, tuple[Change, ...]] = {}  # by name
+        self._forgotten_count = 0  # the changes up to this count are unknown
 
     def __contains__(self, status: os.stat_result) -> bool:
         return Version.of(status) in self._parts
@@ -63,18 +73,19 @@ class EarlyParts:
     def size_bytes(self) -> int:
         return sum(version.size for version in self._parts)
 
-    def note_close(self, name: str) -> None:
-        """Note that a writer has closed a file of this name in any directory. "" means that events were lost."""
-        self._close_count += 1
-        self._last_closes[name] = self._close_count
-        if not name or len(self._last_closes) > CLOSES_MAX:
-            self._last_closes = {}
-            self._forgotten_count = self._close_count
+    def note_change(self, name: str, mask: int) -> None:
+        """Note that a file was closed by a writer, deleted or moved. The name "" means that events were lost."""
+        self._change_count += 1
+        changes = (*self._last_changes.get(name, ()), Change(self._change_count, name, mask))
+        self._last_changes[name] = changes[-CHANGES_MAX:]
+        if not name or len(self._last_changes) > NAMES_MAX:
+            self._forgotten_count = self._change_count
+            self._last_changes = {}
 
-    def count_closes(self) -> int:
-        """Return the number of closes so far. The kernel queues a close event before it stops counting the writer."""
+    def count_changes(self) -> int:
+        """Return the number of changes so far. The kernel queues a close event before it stops counting the writer."""
         self._rechecks.read_events()
-        return self._close_count
+        return self._change_count
 
     def add(self, status: os.stat_result, early: EarlyPart) -> None:
         self._parts[Version.of(status)] = early
@@ -88,12 +99,21 @@ class EarlyParts:
         return early if has_same_stamp or self._was_only_renamed(early, path) else None
 
     def _was_only_renamed(self, early: EarlyPart, path: str) -> bool:
-        """Whether a rename explains a new ctime. So would a write that restored the mtime, but it causes an event."""
+        """Whether one move from the old name to the new one is all that has happened to either since the read.
+
+        The stat fields cannot show that: a new file may reuse the inode, and a writer may restore the mtime.
+        """
         if path == early.entry.path or not self._rechecks.has_events:
             return False
         self._rechecks.read_events()
-        closes = (self._last_closes.get(name_of(each), 0) for each in (path, early.entry.path))
-        return max(self._forgotten_count, *closes) <= early.close_count
+        names = name_of(early.entry.path), name_of(path)
+        changes = {change for name in names for change in self._last_changes.get(name, ())}
+        since_read = sorted(change for change in changes if change.number > early.change_count)
+        if self._forgotten_count > early.change_count or tuple(change.name for change in since_read) != names:
+            return False
+        source, target = (change.mask for change in since_read)
+        is_one_move = source >> COOKIE_SHIFT == target >> COOKIE_SHIFT
+        return is_one_move and bool(source & IN_MOVED_FROM and target & IN_MOVED_TO)
 
     def keep_only(self, pending: Mapping[str, os.stat_result]) -> bool:
         """Forget the parts of the files that are no longer pending. Return whether one awaits the next call.

@@ -1,6 +1,7 @@
 """Stores the closed, large files of the saves that are still pending, so that they leave while the next is written.
 
 It changes neither the listing nor what is pending. A wrong guess therefore costs only a read and an upload.
+The final name of a pending file is unknown, so nothing is stored that one of the user's rules could keep back.
 """
 
 import os
@@ -15,7 +16,7 @@ from node.base.files.stability import statuses_of
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture
 from node.capture.watch.deferral import Deferred
-from node.capture.watch.scan import Changes
+from node.capture.watch.scan import Changes, Scanner
 from node.capture.watch.unfinished import UNSETTLED
 from node.capture.watch.update import Update
 from node.saves.names import SAVE_ENDINGS, is_log
@@ -30,26 +31,33 @@ MISSING_SECONDS = 1.0  # until the next scan for a file that has vanished
 
 
 class EarlyReader:
-    """Runs after each update of one directory that has read its changes."""
+    """Runs after each update of one directory."""
 
-    def __init__(self, access: Access, capture: Capture, listing: Listing) -> None:
+    def __init__(self, access: Access, scanner: Scanner, capture: Capture, listing: Listing) -> None:
         self._access = access
+        self._scanner = scanner
         self._capture = capture
         self._listing = listing
         self._early = capture.files.early
         self._reads: Counter[str] = Counter()
 
+    def release(self, changes: Changes, update: Update) -> None:
+        """Forget the parts of the files that are no longer pending, even if the update could not read its changes."""
+        if self._early.digests and self._early.keep_only(self._large_files(changes, update.pending)):
+            update.retry_within(MISSING_SECONDS)
+
     def read(self, changes: Changes, update: Update, unclosed: Collection[str]) -> None:
         """Store the files that an update has left pending, oldest first, unless that would delay its snapshot."""
         settings = self._capture.settings
-        files = self._pending_files(changes, update)
-        if self._early.keep_only(files):
-            update.retry_within(MISSING_SECONDS)
+        unsettled = {path for path, why in update.pending.items() if why.code in UNSETTLED}
+        files = self._large_files(changes, unsettled)
         self._reads = Counter({path: count for path, count in self._reads.items() if path in files})
         has_command_ended = settings.is_attempt and not settings.is_supervised
         if has_command_ended or settings.has_shares:  # each host would read the files of all hosts
             return
         wanted = [path for path in files if path not in unclosed and self._is_worth_reading(path, files[path])]
+        if wanted and self._scanner.has_rules():
+            return
         deadline = time.monotonic() + READ_SECONDS
         for path in sorted(wanted, key=lambda path: files[path].st_mtime_ns):
             is_awaited = update.saved or settings.urgent or settings.is_run_waiting()
@@ -58,14 +66,13 @@ class EarlyReader:
                 return
             self._read_file(path, update)
 
-    def _pending_files(self, changes: Changes, update: Update) -> dict[str, os.stat_result]:
-        """Return the large files that wait for their writer, or for the rest of their save."""
-        unsettled = {path for path, why in update.pending.items() if why.code in UNSETTLED}
-        if not unsettled:
+    def _large_files(self, changes: Changes, pending: Collection[str]) -> dict[str, os.stat_result]:
+        """Return the changed, large files at or below some paths."""
+        if not pending:
             return {}
         paths = []
         for found in changes.folders.values():
-            paths += [path for path in found.changed if path not in found.databases and is_within_any(path, unsettled)]
+            paths += [path for path in found.changed if path not in found.databases and is_within_any(path, pending)]
         statuses = statuses_of(self._access.root, paths).items()
         return {path: each for path, each in statuses if stat.S_ISREG(each.st_mode) and each.st_size > PACKED_BYTES_MAX}
 
@@ -73,6 +80,8 @@ class EarlyReader:
         """Whether a file will probably be stored whole, and not as its listed content or as an append to that."""
         is_live = is_log(path) or path in self._capture.continuous or path in self._capture.pacing.next_copy_at
         if is_live or status in self._early or self._reads[path] >= READS_MAX:
+            return False
+        if self._capture.withholding.may_cover_later(path):
             return False
         old = self._listing.get(path)
         if old is None:

@@ -101,12 +101,12 @@ class FileStore:
         may_be_rewritten = self._may_be_rewritten(file, path in self._listing)
         if status.st_size <= self._copy_max_bytes(file, may_be_rewritten) and not self._has_room_for_early_copy(file):
             return
-        close_count = self.early.count_closes()
+        change_count = self.early.count_changes()
         entry = self._store(file, path, self.reusable_entry(path), may_grow=False)
         number, _, _ = entry.extents[0]
         part = self._listing.index.parts[number]
         if part.size == status.st_size:
-            self.early.add(status, EarlyPart(entry, part, self._parts.withholds, close_count))
+            self.early.add(status, EarlyPart(entry, part, self._parts.withholds, change_count))
 
     def _has_room_for_early_copy(self, file: SourceFile) -> bool:
         """Whether a copy leaves ample space for the rest of its save, and for the next one."""

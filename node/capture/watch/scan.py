@@ -115,6 +115,10 @@ class Scanner:
         paths = excluded_below(self._access.root, top, inherited)
         return {path.removeprefix(f"{top}/") for path in paths}
 
+    def has_rules(self) -> bool:
+        """Whether an ignore file has a rule, or may have one, in any directory that has been scanned."""
+        return bool(self._unreadable) or any(patterns for scope in self._scopes.values() for _, patterns in scope)
+
     def _begin_full_scan(self) -> None:
         """Forget the secrets, which the scan finds again, and the ignore rules of directories that were removed."""
         self.secrets = set()

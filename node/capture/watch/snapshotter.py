@@ -102,8 +102,9 @@ class Snapshotter:
         self.store_share = store_share
         self._unfinished_copies = UnfinishedCopies(access.root, listing)
         self._unfinished = UnfinishedReader(access, self.scanner, self.capture, listing)
-        self._early_reader = EarlyReader(access, self.capture, listing)
-        self._read_changes: Changes | None = None  # of the running update's last scan, if it has read them all
+        self._early_reader = EarlyReader(access, self.scanner, self.capture, listing)
+        self._changes = Changes()  # of the running update's last scan
+        self._has_read_changes = False
         self._quiet = QuietTimes()
         self._removals = Removals(listing)
         self._run_removals = RunRemovals(access.root, listing)
@@ -130,14 +131,15 @@ class Snapshotter:
                     unclosed = self._read_one_moment(hints, only_for_checkpoints, self.root.is_replaced(status))
                     self._reconcile_index(status, unclosed)
                     self._record_unreadable(unreadable_before)
-                    if self._read_changes is not None and not update.trouble:
-                        self._early_reader.read(self._read_changes, update, unclosed.mtimes_ns)
+                    self._early_reader.release(self._changes, update)
+                    if self._has_read_changes and not update.trouble:
+                        self._early_reader.read(self._changes, update, unclosed.mtimes_ns)
         except OSError as error:
             why = f"cannot be read ({error.strerror}); mount or restore it, or `spore unwatch` it"
             update.trouble = Reason(Code.STORE_UNAVAILABLE, why)
             if isinstance(error, PermissionError):
                 update.pending[""] = unreadable(error)
-        self._read_changes = None
+        self._changes = Changes()
         self.capture.end_update(update.pending)
         update.partial = self._is_partial
         update.copies = self._listed(self._unfinished_copies.paths.values())
@@ -194,8 +196,9 @@ class Snapshotter:
         """
         update = self._update
         settings = self.capture.settings
-        self._read_changes = None
         changes, unclosed = self._scan(hints, settings)
+        self._changes = changes
+        self._has_read_changes = False
         deadline = time.monotonic() + max(UPDATE_SECONDS, SCAN_FACTOR * update.scan_seconds)
         work = self._split(changes)
         self._former.review(work.checkpoints, work.folders, update, settings)
@@ -221,7 +224,7 @@ class Snapshotter:
             self._unfinished_copies.drop_lost(self.lost.numbers)
             self._read(work, staging, deadline, is_root_replaced)
             self._unfinished.read(staging, self.rescans())
-            self._read_changes = changes
+            self._has_read_changes = True
         except (OutOfTime, SporeError) as error:
             update.partial = True
             self._defer_all(work, reason_of(error) if isinstance(error, SporeError) else QUEUED)

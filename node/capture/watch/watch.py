@@ -353,7 +353,7 @@ class Watch:
             store_share=store_share,
             restored_ns=registration.restored_ns,
         )
-        notifications.on_close = snapshotter.early.note_close
+        notifications.on_change = snapshotter.early.note_change
         snapshotter.root.identity = tuple(registration.identity)
         snapshotter.root.had_files = head is not None and Summary.of(head).files > 0
         snapshotter.capture.lags = self.lags
@@ -452,6 +452,7 @@ class Watch:
         except BaseException:
             self._inbox.requests += requests  # `run` answers them
             raise
+        self._keep_early_parts(updater.snapshotter, is_committed=not (update.trouble or self._inbox.is_stopping))
         self._is_complete = not (update.trouble or update.partial)
         self._publish(update)
         listing = updater.snapshotter.listing
@@ -459,6 +460,15 @@ class Watch:
         self._reschedule(updater, update, is_full, routing)
         for request in requests:
             request.done.set()
+
+    def _keep_early_parts(self, snapshotter: Snapshotter, is_committed: bool) -> None:
+        """Release the former early parts, even after a failure: they may be what fills the disk."""
+        digests = snapshotter.early.digests
+        if not is_committed:  # the next snapshot needs those that the listing has reused
+            former = self._context.core.streams.early_parts.get(self.writer.stream, frozenset())
+            digests |= former & {part.digest for part in snapshotter.listing.index.parts.values()}
+        if self.writer.state.keep_early(digests):
+            self._schedule.prune_at = min(self._schedule.prune_at, time.monotonic())
 
     def _settings_for(self, requests: Sequence[Request], routing: Routing) -> Settings:
         """Return an update's settings. A request makes it urgent, and a writer that has ended is not waited for.
@@ -509,8 +519,6 @@ class Watch:
             return Update(trouble=deletions.WAS_DELETED)
         if not update.trouble and not self._inbox.is_stopping:
             await self._commit(updater, update)
-            if self.writer.state.keep_early(updater.snapshotter.early.digests):
-                self._schedule.prune_at = min(self._schedule.prune_at, time.monotonic())
             await self._update_registration(updater.snapshotter)
         return update
 

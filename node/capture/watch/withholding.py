@@ -29,6 +29,13 @@ class Withholding:
         scope = self._scope(parent_of(original))
         return scope is not None and scope.leaves_untracked(f"{self._root}/{original}", False)
 
+    def may_cover_later(self, path: str) -> bool:
+        """Whether a file is not withheld, but a rule could apply to it after a rename."""
+        if self.covers(path):
+            return False
+        scopes = (*self._scopes.values(), *self._reviewed.values())
+        return any(scope.files or scope.shut for scope in scopes if scope is not None)
+
     def review(self, changes: Changes, is_full: bool) -> None:
         """Read the rules again after a scan, and find the listed files that they treat differently now."""
         self._scopes = {}

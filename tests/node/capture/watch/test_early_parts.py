@@ -3,13 +3,16 @@
 import os
 import shutil
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from node.base.files.inotify import Notifications
 from node.capture.watch.early_reader import READS_MAX
 from node.capture.watch.settings import Settings
+from node.capture.watch.watch import Watch
 from storage.blobstore.mappings import folder_hides_writes
+from storage.errors import NoSpaceError
 from storage.snapshots.packs import PACKED_BYTES_MAX
 from tests.support.components.run_snapshots import Run
 from tests.support.disks.trees import write
@@ -28,7 +31,7 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr("node.capture.watch.early_reader.READ_SECONDS", 3600)  # the machine may be busy
     run = Run(tmp_path)
     notifications = Notifications(str(run.top))
-    notifications.on_close = run.snapshotter.early.note_close
+    notifications.on_change = run.snapshotter.early.note_change
     run.snapshotter.scanner._entering = notifications.watch
     run.snapshotter.rechecks.read_events = lambda: list(notifications.wait(0))
     yield run
@@ -78,13 +81,64 @@ def test_a_shard_that_is_rewritten_after_its_close_is_read_again(run, first, res
     assert run.files()["step-1/shard-0.pt"] == b"new" + FIRST[3:]
 
 
-def test_the_parts_of_a_deleted_save_are_released(run):
-    begin_save(run).close()
+@pytest.mark.parametrize("other", ["step-1/.other.tmp", "../outside"])
+def test_other_content_with_the_same_inode_size_and_mtime_is_read(run, other):
+    """To the agent, this looks like a new file that has reused the inode."""
+    shard = run.top / "step-1/shard-0.pt"
+    with begin_save(run):
+        before = shard.stat()
+        moved = shard.rename(run.top / other)
+        with moved.open("r+b") as file:
+            file.write(b"new")
+        os.utime(moved, ns=(before.st_atime_ns, before.st_mtime_ns))
+        moved.rename(shard.with_name("shard-2.pt"))
+    run.update(ended=True)
+    assert run.files()["step-1/shard-2.pt"][:4] == b"new\1"
+
+
+@pytest.mark.parametrize(
+    ("rules", "line", "first", "reads"),
+    [
+        (".sporeignore", "checkpoint-*/shard-0.pt", "tmp-checkpoint-1/shard-0.pt", 0),
+        ("final/.sporeignore", "*.pt", "step-1/shard-0.pt", 0),
+        (".sporeignore", "# no rule", "step-1/shard-0.pt", 1),
+        (".gitignore", "*.pt", "step-1/shard-0.pt.tmp", 0),
+        (".gitignore", "step-*/", "step-1/shard-0.pt.tmp", 1),
+    ],
+)
+def test_no_file_leaves_early_that_a_rule_could_keep_back_after_a_rename(run, rules, line, first, reads):
+    run.snapshotter.capture.withholding.is_active = True
+    write(run.top / rules, line)
+    with begin_save(run, first):
+        assert large_reads(run) == reads
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_the_parts_of_a_deleted_save_are_released(run, monkeypatch, is_disk_full):
+    def fail(*arguments):
+        raise NoSpaceError("the disk is full")
+
+    with begin_save(run):
+        if is_disk_full:
+            monkeypatch.setattr(run.snapshotter, "_read", fail)
+        run.update()
+        run.update()
     assert run.snapshotter.early.digests
     shutil.rmtree(run.top / "step-1")
     assert run.update().retry_seconds <= 1
     run.update()
     assert not run.snapshotter.early.digests
+
+
+def test_after_a_failed_commit_only_the_former_parts_that_the_listing_uses_are_kept(run):
+    begin_save(run).close()
+    reused = run.snapshotter.early.digests
+    run.update(ended=True)
+    run.update()
+    watch = Mock(**{"writer.stream": "run", "_schedule.prune_at": 0.0})
+    watch._context.core.streams.early_parts = {"run": reused | {b"of a deleted save"}}
+    Watch._keep_early_parts(watch, run.snapshotter, is_committed=False)
+    watch.writer.state.keep_early.assert_called_once_with(reused)
 
 
 def test_a_file_that_is_reopened_all_the_time_is_not_stored_each_time(run):
