@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from node.context.context import AgentContext
 
 RETRY_SECONDS = 5.0  # retrying an unresponsive store; then another node takes over, and uploaded parts are kept
-THREADS_MAX = 8 * REQUESTS_MAX  # more than all files that wait for the pool, so a lease finds one; created on demand
+THREADS_MAX = 16 * REQUESTS_MAX  # more than all files that wait for the pool, so a lease finds one; created on demand
 
 
 class BucketIo:

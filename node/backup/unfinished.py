@@ -48,7 +48,10 @@ class UploadCleaner:
                 bucket.interrupted.pop(upload_id, None)
 
     def _is_needed(self, version: str) -> bool:
-        digest = bytes.fromhex(version.partition("-")[0])  # see `version_after`
+        try:
+            digest = bytes.fromhex(version.partition("-")[0])  # see `version_after`
+        except ValueError:
+            return True
         records = self._uploads.context.manifest.sharers(digest)
         return any(self._uploads.path_of(record) is not None and not self._is_stored(record) for record in records)
 
@@ -58,4 +61,5 @@ class UploadCleaner:
         is_lister = self._uploads.live if is_private else self._is_lister()
         if is_lister and time.monotonic() >= self._listing_at:
             self._listing_at = time.monotonic() + LISTING_SECONDS
-            await self._uploads.sending.run(abort_abandoned, bucket, bucket.location.key(STREAMS * is_private))
+            prefix = bucket.location.key(STREAMS if is_private else "")
+            await self._uploads.sending.run(abort_abandoned, bucket, prefix)

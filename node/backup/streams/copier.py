@@ -20,12 +20,13 @@ from node.backup.streams.targets import SshTarget, Target
 from node.objectstore.values import BucketError, Source
 from node.reader.backups.layout import Snapshot, folder_of, part_key
 from protocol.chunks import CHUNK_BYTES
+from protocol.composites import is_index
 from protocol.replication.save_parts import MINOR_RATIO, is_save_part
 from protocol.retention import backup_controls, backup_retention
 from protocol.retention.collector.buckets import BackupSpace
 from protocol.retention.erasure import is_erased
-from protocol.shutdown.save_choice import UnsentSave, first_save
-from protocol.streams import pruning
+from protocol.shutdown.save_choice import Backup, Choice, Unsent, choose
+from protocol.streams import holding, pruning
 from protocol.streams.save_order import series_name
 from protocol.values import Digest, Record, size_of_all
 from storage.errors import BlobChangedError
@@ -54,9 +55,9 @@ class StreamCopier:
         self.stream, self.archive = stream, StreamArchive(target, folder_of(stream))
         self.files = self.size_bytes = 0  # the snapshots and the bytes that were uploaded
         self.deferred: dict[Record, int] = {}  # the indexes that the last upload has left out, and how often
+        self.has_postponed = False  # some of them wait for the end of a flush
         self.parts = PartUploads(target, self._send)
         self._storing: Record | None = None  # the index of the snapshot that is being uploaded
-        self._postpones_history = False  # the last save is stored, and its run waits for the confirmation
         self._uploaded: set[str] = set()  # parts that no document lists yet
         self._unread: list[Record] = []  # the indexes whose content the last upload could not read
         self._cleared = False  # the checkpoints that this one replaces were deleted
@@ -89,18 +90,21 @@ class StreamCopier:
         """Raises UploadAbandonedError if another snapshot must go first."""
         epochs, done = self._view.epochs(self.stream), 0
         deferred_before, self.deferred = self.deferred, {}
+        self.has_postponed = False
         states: set[Hashable] = set()
         # A retirement from during the upload may cover the snapshot itself, and a restore would then skip it.
         retirements = planning.retirements_of(self._view, self.stream, epochs)
         known = {index.key for epoch in epochs.values() for index in epoch.indexes.values()}
-        first = self._choose()
+        choice = self._give_link()
+        first = choice.first.records[-1] if choice.first else None
         lacking = planning.lacking(epochs, self.archive.inventory, self._is_reachable)
         for records in sorted(lacking, key=lambda records: records[-1] != first) if first else lacking:
             if done >= SNAPSHOTS_MIN and any(index.key not in known for index in self._view.snapshots(self.stream)[:1]):
                 return False
             if records[-1] in self._unread or not self._is_wanted(records[-1]):
                 continue
-            if self._postpones_history and self._left_bytes(filter(is_save_part, records)):
+            if records[-1] in choice.postponed and self._left_bytes(filter(is_save_part, records)):
+                self.has_postponed = True
                 self.deferred[records[-1]] = 0
                 continue
             state = planning.state_of(records[-1])
@@ -121,7 +125,7 @@ class StreamCopier:
             self.files, done = self.files + 1, done + 1
             states.add(state)
             stored()
-            self._choose()
+            choice = self._give_link()
         return not self._unread
 
     def _lacking(self, epochs: backup_retention.Epochs) -> list[list[Record]]:
@@ -138,30 +142,33 @@ class StreamCopier:
         while True:
             await asyncio.sleep(pause_seconds)
             began = time.monotonic()
-            self._choose()
+            self._give_link()
             pause_seconds = max(CHECK_SECONDS, CHECK_FACTOR * (time.monotonic() - began))
 
-    def _choose(self) -> Record | None:
-        """During a notice or a run's final flush, give the link to one snapshot, and return its index."""
-        self._postpones_history = False
+    def _give_link(self) -> Choice:
+        """During a notice or a run's final flush, abandon and refuse the uploads that must wait."""
         left_ms = self._left_ms()
         if left_ms is None:
             self.parts.allow_only(None)
-            return None
-        stored = [each.index.order for each in self.archive.inventory.readable.values()]
-        lacking = self._lacking(self._view.epochs(self.stream))
-        newer = [records for records in lacking if all(records[-1].order > order for order in stored)]
-        if not newer:
-            self._postpones_history = self.stream in self._context.flushed_streams
-            self.parts.allow_only(() if self._postpones_history else None, spares_early=True)
-            return None
+            return Choice()
         self.parts.note_progress()
-        saves = [UnsentSave(self._left_bytes(records), records[-1] == self._storing) for records in newer]
+        backup = self._backup()
         bytes_per_second = self.parts.bytes_per_second
-        at = first_save(saves, bytes_per_second, left_ms)
-        is_brief = saves[at].left_bytes <= max(CHUNK_BYTES, bytes_per_second * BRIEF_SECONDS)
-        self.parts.allow_only({record.digest for record in newer[at]}, spares_early=is_brief)
-        return newer[at][-1]
+        flushing_node = self._view.ctx.node if self.stream in self._context.flushed_streams else ""
+        choice = choose(backup, bytes_per_second, left_ms, flushing_node)
+        sent = (each for each in backup.unsent if each.records[-1] not in choice.waiting)
+        digests = {record.digest for each in sent for record in each.records}
+        brief_bytes = max(CHUNK_BYTES, bytes_per_second * BRIEF_SECONDS)
+        is_brief = choice.first is None or choice.first.left_bytes <= brief_bytes
+        self.parts.allow_only(digests if choice.first or choice.waiting else None, spares_early=is_brief)
+        return choice
+
+    def _backup(self) -> Backup:
+        documents = self.archive.inventory.readable.values()
+        stored = [record for each in documents for record in each.records if is_index(record.name)]
+        lacking = self._lacking(self._view.epochs(self.stream))
+        unsent = [Unsent(records, self._left_bytes(records), records[-1] == self._storing) for records in lacking]
+        return Backup(stored, unsent, {hold.position for hold in holding.in_force(self._view, self.stream)})
 
     def _left_ms(self) -> float | None:
         """Return the time until the machine ends, which is infinite if that is unknown, or None if it goes on."""

@@ -70,6 +70,7 @@ QUIET_SECONDS = 60.0  # between passes for logs and output alone, which would ot
 PRUNE_SECONDS = 300.0  # between the prunings of such passes, and after a pruning has failed
 POLL_SECONDS, IDLE_POLL_SECONDS = 0.02, 1.0  # between checks whether a pass is due: without peers, and with them
 PLAIN_POLL_SECONDS = 5.0
+POSTPONED_SECONDS = 1.0  # between passes that only find older saves waiting for the end of a flush
 GRACE_POLL_SECONDS = 12 * 3600.0  # each round lists the runs whose grace periods have ended recently
 PASSES_AT_ONCE = 4  # of different streams
 RETRY_SECONDS_MAX, AWAITED_RETRY_SECONDS_MAX = 300.0, 2.0
@@ -120,6 +121,7 @@ class Tracked:
     verified: set[RecordKey] | None = None  # None until the first pass
     loose: set[RecordKey] = field(default_factory=set)  # stored, but not part of a complete snapshot
     paced_until: float = 0.0
+    postponed_until: float = 0.0  # even if someone waits; 0 after any new record or request
     state: Hashable = ()  # see `planning.state_of`; that of the last index
     is_logging: bool = False  # that index had the state of the one before
     quiet_until: float = 0.0  # 0 once there is more to upload than logs and output
@@ -188,6 +190,7 @@ class BucketStreams:
                 tracked.newest = record
                 return
         tracked.changed = tracked.changed or (time.monotonic(), record)
+        tracked.postponed_until = 0.0
         if retired_epoch(record.name):
             tracked.retirements.add(record.key)
         elif described:
@@ -317,6 +320,8 @@ class BucketStreams:
 
     async def _turn(self, tracked: Tracked) -> Step:
         """Wait until this node should copy or check a stream."""
+        while time.monotonic() < tracked.postponed_until:
+            await within(tracked.wake, POLL_SECONDS)
         while not self._is_awaited(tracked):
             if not self._uploads.live:
                 return Step.FORGET
@@ -410,6 +415,8 @@ class BucketStreams:
                 self._resolve(tracked, item)
         if not finished:
             tracked.quiet_until = 0.0
+        if copier.has_postponed and copier.files == files and not tracked.changed:
+            tracked.postponed_until = time.monotonic() + POSTPONED_SECONDS
         if copier.deferred or not finished:
             tracked.changed = tracked.changed or (time.monotonic(), first)
         return finished or copier.files > files  # after progress, the next pass needs no backoff

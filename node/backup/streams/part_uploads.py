@@ -6,11 +6,13 @@ from dataclasses import dataclass, field
 
 from node.backup.streams.targets import BucketTarget, Target
 from node.objectstore.values import BucketError, Source
+from protocol.links.concurrency import REQUESTS_MIN
 from protocol.replication.save_parts import is_save_part
 from protocol.values import Digest, Record
 from storage.errors import StoreError
 
 SSH_UPLOADS_AT_ONCE = 4  # each is a process
+FILES_AT_ONCE_MAX = 100  # each has a thread and a descriptor; it exceeds the pool's largest limit
 
 
 class UploadAbandonedError(Exception):
@@ -64,8 +66,10 @@ class PartUploads:
 
     @property
     def limit(self) -> int:
-        """The number of files to upload at once. That fills the bucket's pool even if each file is one request."""
-        return self._control.pool.uploads.limit if self._control else SSH_UPLOADS_AT_ONCE
+        """The number of files sent at once. The pool grows only while requests wait, and a file may be just one."""
+        if self._control is None:
+            return SSH_UPLOADS_AT_ONCE
+        return min(FILES_AT_ONCE_MAX, 2 * max(REQUESTS_MIN, self._control.pool.uploads.limit))
 
     @property
     def bytes_per_second(self) -> float:

@@ -27,18 +27,19 @@ def printed(number: int) -> Record:
     return replace(record(number, []), name=record(number, []).name.replace(STREAM, f"{STREAM}/spore-output-0"))
 
 
-def passes_after(records: list[Record], copier: AsyncMock) -> list[int]:
+def passes_after(records: list[Record], copier: AsyncMock, is_postponing: bool = False) -> list[int]:
     """Note each record in turn, and return the number of uploads that have begun soon after each."""
     uploads = Mock(
         availability=Mock(usable=AsyncMock()),
-        **{"backlog.items": {}, "context.core.backlog.is_stream_awaited": lambda _: False},
+        **{"backlog.items": {}, "context.core.backlog.is_stream_awaited": lambda _: is_postponing},
     )
     streams = live.BucketStreams(uploads)
     streams._step = lambda tracked: Step.UPLOAD
     streams._reconcile, streams._store_loose = Mock(), AsyncMock()
     name = called(records[0].name)
     streams._streams[name] = live.Tracked(name, copier)
-    copier.configure_mock(files=0, size_bytes=0, deferred=set(), **{"survey.return_value": Inventory()})
+    copier.configure_mock(has_postponed=is_postponing, deferred={records[0]: 0} if is_postponing else {})
+    copier.configure_mock(files=0, size_bytes=0, **{"survey.return_value": Inventory()})
 
     async def follow() -> list[int]:
         task = asyncio.create_task(streams.run())
@@ -68,6 +69,16 @@ def test_the_snapshot_that_completes_an_early_upload_is_not_paced() -> None:
     with patch.multiple(live.BucketStreams, _uploads_at_once=Mock(), _wake_early=Mock()):
         counts = passes_after([*edits, early, whole], AsyncMock())
     assert counts[-3:] == [live.PASSES_BURST, live.PASSES_BURST, live.PASSES_BURST + 1]
+
+
+def test_a_postponed_save_causes_no_further_pass_until_a_record_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def upload(*_: object) -> bool:
+        await asyncio.sleep(0)
+        return True
+
+    monkeypatch.setattr(live, "POSTPONED_SECONDS", 3600.0)
+    copier = AsyncMock(**{"upload.side_effect": upload})
+    assert passes_after([index(1, 1, 1), index(2, 2, 2)], copier, is_postponing=True) == [1, 2]
 
 
 def test_a_failed_deletion_delays_no_save(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,10 +10,13 @@ import pytest
 from node.backup.contents import read_range
 from node.backup.streams import copier
 from node.backup.streams.part_uploads import PartUploads
-from node.objectstore.values import InMemory
+from node.backup.streams.targets import BucketTarget
+from node.objectstore.values import InMemory, RequestControl
 from protocol import events as e
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import position_of
+from protocol.holds import Hold
+from protocol.links.concurrency import REQUESTS_MAX
 from tests.support.components.stream_backups import EPOCH, STREAM, Memory, records_of
 from tests.support.components.watched_folders import until
 from tests.support.core.cores import NOW, Bench
@@ -103,6 +106,38 @@ def test_an_older_save_waits_until_the_flush_of_the_last_one_has_ended(bench):
 
     asyncio.run(upload())
     assert link.begun == [2, 0]
+
+
+@pytest.mark.parametrize("reason", ["held", "stale", "partial"])
+def test_a_flush_sends_a_save_that_a_later_snapshot_does_not_replace(bench, monkeypatch, reason):
+    alpha, link, uploader = bench
+    link.finishing.set()
+    (part, index), (later_part, later) = save(1, 0), save(3, 2)
+    if reason == "held":
+        hold = Hold(STREAM, position_of(index.name), None, "best")
+        monkeypatch.setattr("protocol.streams.holding.in_force", lambda view, stream: [hold])
+    elif reason == "stale":
+        index = replace(index, meta=(("generation", 1), *index.meta))
+    else:
+        later = replace(later, meta=(*later.meta, ("partial", 1)))
+
+    async def upload():
+        alpha.has(later_part, later)
+        await uploader.survey()
+        await uploader.upload()
+        alpha.has(part, index)
+        uploader._context.flushed_streams.add(STREAM)
+        await uploader.upload()
+
+    asyncio.run(upload())
+    assert link.begun == [2, 0]
+
+
+@pytest.mark.parametrize("limit", [1, 16, REQUESTS_MAX])
+def test_more_files_are_sent_at_once_than_the_pool_runs_so_that_it_can_grow(monkeypatch, limit):
+    monkeypatch.setattr("node.objectstore.pool.Lane.limit", limit)
+    target = BucketTarget(SimpleNamespace(control=RequestControl(), location=SimpleNamespace(prefix="")))
+    assert PartUploads(target, None).limit > limit
 
 
 def test_an_early_part_waits_for_a_whole_save_and_is_not_sent_again_with_its_own(bench):
