@@ -22,7 +22,7 @@ from storage.snapshots.entries import InvalidSnapshotError
 from storage.snapshots.index import Index, Part, parse_index
 from storage.snapshots.listing import PAGE_BYTES_MAX, Listing, Subset
 
-BUCKET_PARTS_AT_ONCE = 32  # the agent's pool decides how many of them are downloaded at once
+BUCKET_PARTS_AT_ONCE = 32  # half of a run's own agent's clients; its pool decides how many are downloaded at once
 UNLISTED = "*"  # among missing paths, it stands for the files whose names are lost
 # Errors of this machine or of the request. An older snapshot or a part of this one would be a wrong answer to them.
 LOCAL_CODES = (
@@ -142,7 +142,7 @@ class Source:
             if part is None:
                 self.has_ranges = facts.get("ranges", False)
                 self.has_unordered = facts.get("unordered", False)
-                self.parts_at_once = BUCKET_PARTS_AT_ONCE if facts.get("alone") else PARTS_AT_ONCE
+                self.parts_at_once = BUCKET_PARTS_AT_ONCE if facts.get("private") else PARTS_AT_ONCE
                 self.is_guest = facts.get("guest", False)
             elif not is_continued:  # the hash must hold for the earlier bytes too
                 self.hashes[part] = facts.get("blake3", "")

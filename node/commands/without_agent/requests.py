@@ -222,7 +222,7 @@ class StoreRequests:
             return header, no_chunks() if read is None else unordered_chunks(read, offsets)
         copy = await self._copy_of(record, damaged)
         own = [str(root.absolute()) for root in self._store.reader.roots]  # a restore must not move them aside
-        header = {"size": record.size, "ranges": True, "unordered": True, "agent_directories": own}
+        header = {"size": record.size, "ranges": True, "unordered": True, "private": True, "agent_directories": own}
         return header, _read(copy, start, end or record.size)
 
     async def _content(self, record: Record) -> bytes:

@@ -18,6 +18,7 @@ from node.agent.api.snapshots import record_at
 from node.agent.api.stream_rows import StreamRows
 from node.agent.api.unordered import Placed, no_chunks
 from node.agent.maintenance.trash import is_glob
+from node.agent.safety.nodes import is_private
 from node.agent.safety.repair import DIFFERS, confirm_snapshot, lost_among, verify_ended
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.interface import JsonObject
@@ -347,7 +348,7 @@ class WatchHandler:
             facts |= {"blake3": record.blake3.hex(), "unordered": chunks is not None}
             return facts, chunks or no_chunks()
         if not (digest or artifact):
-            facts |= {"unordered": True, "alone": self.agent.core.backlog.is_alone}
+            facts |= {"unordered": True, "private": is_private(self.agent.directory)}
             facts |= {"agent_directories": own, "superseded_directories": self.agent.watches.superseded(name, index)}
             facts |= {"continuing_directories": self.agent.watches.continuing(name, index)}
             facts["guest"] = self.agent.core.ctx.scope is not None

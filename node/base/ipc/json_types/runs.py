@@ -137,7 +137,7 @@ class PartHeader(TypedDict):
     blake3: str
     ranges: NotRequired[bool]  # `start` and `end` are supported; sent with an index, and with `artifact`
     unordered: NotRequired[bool]  # for an index, that argument is supported; for a part, its chunks follow in any order
-    alone: NotRequired[bool]  # for an index: the agent has no peers, so missing parts come from a bucket
+    private: NotRequired[bool]  # for an index: the agent serves only one run with `--to`, so it has spare connections
     agent_directories: NotRequired[list[str]]  # only a watch's index has this field and the next two
     superseded_directories: NotRequired[list[str]]
     continuing_directories: NotRequired[dict[str, int]]
