@@ -189,6 +189,7 @@ ALLOWED_INDIRECTLY: dict[str, str] = {
         protocol.caching protocol.config_hash protocol.fleet protocol.multimap storage.checkouts
         protocol.retention.collector.entries protocol.retention.collector.margins protocol.retention.collector.snapshots
         storage.files storage.portable storage.blobstore.file_io storage.blobstore.hashing storage.blobstore.locations
+        storage.thread_priority
         storage.blobstore.hooks storage.presence
         storage.blobstore.own_removals storage.blobstore.safe_paths storage.blobstore.store storage.blobstore.under_way
         storage.blobstore.detaching storage.blobstore.member_locks storage.mounts
@@ -197,6 +198,7 @@ ALLOWED_INDIRECTLY: dict[str, str] = {
     "node/agent/verifier": """
         protocol.chunks protocol.composites protocol.config_hash protocol.fleet protocol.log_events protocol.messages
         protocol.caching protocol.scope protocol.placement.ranking protocol.sketch.cells protocol.swim.claims
+        storage.thread_priority
         storage.blobstore.hashing node.base.files.gitignore node.base.files.ignore_text node.base.files.stability
         node.sqlite.checks node.sqlite.header storage.segments.format storage.processes storage.presence
     """,
