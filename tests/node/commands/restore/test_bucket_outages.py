@@ -34,7 +34,7 @@ class Agent:
         self.sent_bytes = 0
         for module in (progress_module, source_module, resume, resume_point):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep))
-        monkeypatch.setattr(source_module, "Client", lambda directory: nullcontext(self))
+        monkeypatch.setattr(source_module, "connected", lambda directory: nullcontext(self))
         self.source = Source(None, "run", "1", progress=RestoreProgress(120, self.said.append))
 
     def sleep(self, seconds):
