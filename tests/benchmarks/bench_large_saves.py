@@ -3,7 +3,7 @@
     wide     512 MiB in four files, at 3 MB/s per connection: the time to store them, and until the next attempt runs
     cpu      the same files with 4 GiB and no limit: the CPU time of each tool's processes, in both directions
     shards   eight shards, written as fast as the link takes them: from the first byte until the save is durable
-    memory   the agent's peak memory for one file of 4 GiB and of 40 GiB. It needs twice that on the disk
+    memory   the agent's peak memory for one file of 4 GiB and of 40 GiB. The store compresses them to fit one disk
 
 The rivals get 32 requests per file on a limited link, start when the save is complete, and sync what they download.
 They neither take a lease, nor hash the files for later. spore has its defaults.
@@ -54,7 +54,7 @@ if not save.exists():
         with open(draft / f"shard-{number}.safetensors", "wb") as file:
             head = json.dumps({"w": {"dtype": "U8", "shape": [mib << 20], "data_offsets": [0, mib << 20]}}).ljust(120)
             file.write(len(head).to_bytes(8, "little") + head.encode())
-            block = os.urandom(1 << 20)
+            block = b"w" * (1 << 20) if "COMPRESSIBLE" in os.environ else os.urandom(1 << 20)
             for _ in range(mib):
                 file.write(os.urandom(16) + block[16:])
                 due += len(block) / rate if rate else 0
@@ -149,7 +149,7 @@ def _sample(family: set[psutil.Process], seconds: dict[int, float], cost: Cost) 
 
 
 @contextmanager
-def scene_of(shape: Shape | None) -> Iterator[Scene]:
+def scene_of(shape: Shape | None, compresses: bool = False) -> Iterator[Scene]:
     with ExitStack() as stack:
         scratch = tempfile.TemporaryDirectory(prefix="spore-large-", dir=os.environ.get("SPORE_BENCH_DIR"))
         base = Path(stack.enter_context(scratch))
@@ -168,6 +168,9 @@ def scene_of(shape: Shape | None) -> Iterator[Scene]:
         env |= {"RCLONE_S3_ENDPOINT": endpoint, "RCLONE_S3_PROVIDER": "Minio", "RCLONE_S3_ENV_AUTH": "true"}
         env |= {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_UPDATE": "off", "MINIO_BROWSER": "off"}
         env |= {"SPORE_METADATA_URL": f"http://127.0.0.1:{closed_port}"}
+        if compresses:
+            env |= {"MINIO_COMPRESSION_ENABLE": "on", "MINIO_COMPRESSION_EXTENSIONS": "", "COMPRESSIBLE": "1"}
+            env |= {"MINIO_COMPRESSION_MIME_TYPES": "application/octet-stream"}
         command = ["minio", "server", "--quiet", "--certs-dir", base, "--address", f"127.0.0.1:{port}", store]
         quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         server = stack.enter_context(subprocess.Popen(command, env=env, preexec_fn=die_with_the_parent, **quiet))  # noqa: PLW1509
@@ -180,9 +183,9 @@ def scene_of(shape: Shape | None) -> Iterator[Scene]:
         yield scene
 
 
-def there_and_back(tool: str, shape: Shape | None, mib: list[int]) -> tuple[Cost, Cost]:
+def there_and_back(tool: str, shape: Shape | None, mib: list[int], compresses: bool = False) -> tuple[Cost, Cost]:
     """Store a complete save, and then restore it on a new machine."""
-    with scene_of(shape) as scene:
+    with scene_of(shape, compresses) as scene:
         trainer = scene.trainer(0, *mib)
         if tool == "spore":
             up = scene.spore(trainer)
@@ -222,7 +225,7 @@ def shards(tool: str) -> dict[str, float]:
 def memory(tool: str) -> dict[str, float]:
     figures: dict[str, float] = {}
     for gib in (4, 40) if tool == "spore" else ():
-        up, down = there_and_back(tool, None, [gib << 10])
+        up, down = there_and_back(tool, None, [gib << 10], compresses=True)
         figures |= {f"MiB to store {gib} GiB": up.agent_mib, f"MiB to restore {gib} GiB": down.agent_mib}
     return figures
 

@@ -8,15 +8,19 @@ from types import SimpleNamespace
 import pytest
 
 from node.base.ipc.errors import AgentResponseError, CommandError
+from node.commands.restore import logs
 from node.commands.restore import progress as progress_module
 from node.commands.restore import source as source_module
 from node.commands.restore.progress import RestoreProgress
+from node.commands.restore.shares import listing_of_shares
 from node.commands.restore.source import Source
 from node.commands.restore.threads import in_threads
 from node.run.hosts import resume_point
 from node.run.restoring import resume
 from protocol.errors import Code
+from storage.snapshots.entries import Entry
 from storage.snapshots.index import Part
+from storage.snapshots.listing import Listing
 from tests.support.components.snapshots import Watched
 from tests.support.disks.trees import write
 
@@ -176,3 +180,25 @@ def test_a_run_tries_again_until_it_has_gained_nothing_for_its_timeout(agent, tm
     with pytest.raises(CommandError, match="do not deliver"):
         resume.Resumption(tmp_path, "run", tmp_path, 120, False, print, progress=progress).restore([], False)
     assert received == [300]
+
+
+def test_a_grown_log_does_not_hide_an_outage(monkeypatch):
+    """Otherwise each further log would wait as long again."""
+
+    def append(*_):
+        raise AgentResponseError(OUTAGE, code=Code.BUCKET_UNAVAILABLE)
+
+    monkeypatch.setattr(logs, "_append", append)
+    plan = SimpleNamespace(aside=["train.log"], staged=[Entry("train.log", 0, "f", 0o644, 0)], moves=[])
+    with pytest.raises(AgentResponseError, match=OUTAGE):
+        logs.update_logs("", None, None, plan)
+
+
+def test_a_multi_host_save_is_read_as_its_shares_allow(monkeypatch):
+    facts = {"ranges": True, "unordered": True, "private": True}
+    connection = SimpleNamespace(ask=lambda *_, **__: facts, blocks=list)
+    monkeypatch.setattr(source_module, "connected", lambda directory: nullcontext(connection))
+    monkeypatch.setattr(source_module, "parse_index", lambda content: Listing().index)
+    source = Source(None, "run", "1")
+    listing_of_shares(source, ["1", "2"], "step-5")
+    assert (source.has_unordered, source.parts_at_once) == (True, source_module.BUCKET_PARTS_AT_ONCE)
