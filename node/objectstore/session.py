@@ -54,7 +54,7 @@ RELOAD_SECONDS = 30.0  # a denial reloads credentials of this age, since the use
 PERMANENT_STATUSES = {501, 505, 506, 507, 508, 510, 511}  # a missing feature, a wrong setup or a full store
 TRANSIENT_STATUSES = {307, 408, 429, *range(500, 600)} - PERMANENT_STATUSES  # gateways have their own, such as 524
 THROTTLING_STATUSES = {429, 503}  # GCS and R2 use the first, and S3 and Azure the second
-DAMAGE_CODES = {"XAmzContentChecksumMismatch", "BadDigest", "Md5Mismatch", "IncompleteBody"}
+DAMAGE_CODES = {"BadDigest", "Md5Mismatch", "IncompleteBody", "InvalidDigest", "XAmzContentChecksumMismatch"}
 # A completion or a copy sends the status 200 before its work, so only the code shows that its failure is transient.
 TRANSIENT_CODES = re.compile(
     "SlowDown.*|Internal(Server)?Error|ServiceUnavailable|(Server)?Busy|TooManyRequests|(Request|Gateway)Timeout"
