@@ -52,6 +52,7 @@ class Directory(Bucket):
         self.control = control
         self._root = Path(location.bucket)
         self._drafts = self._root / OWN_FOLDER / "drafts"
+        self.interrupted = {}  # it has no multipart uploads
         self._reached_bytes: dict[str, int] = {}  # by the key of each unfinished or failed write
 
     def close(self) -> None:
