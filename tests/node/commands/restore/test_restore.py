@@ -13,6 +13,7 @@ import pytest
 from node.base.ipc.errors import CommandError
 from node.commands.restore import set_aside_torn
 from node.commands.restore.selection import Selection
+from node.commands.restore.threads import in_threads
 from node.commands.restore.workflow import other_writers
 from protocol.errors import Code
 from protocol.runs.lines import Line
@@ -104,7 +105,7 @@ def test_an_interrupted_restore_shows_nothing_and_resumes(watched: Watched, tmp_
     large, back = watched.added[0].digest, tmp_path / "back"
     held = {digest: watched.parts.pop(digest) for digest in list(watched.parts) if digest != large}
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("node.commands.restore.source.PARTS_AT_ONCE", 1)
+        patched.setattr("node.commands.restore.staging.in_threads", lambda *given: in_threads(*given[:3], 1))
         with pytest.raises(KeyError):
             watched.restore(back)
     assert os.listdir(back) == [".spore-restore"]
