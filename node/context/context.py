@@ -131,7 +131,7 @@ class AgentContext:
         self.threads = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
         self.breakers = CircuitBreakers()
         self.backup_uploads: list[Collection[Digest]] = []  # the content of each snapshot on its way to a backup
-        self.flushed_streams: set[str] = set()  # of the runs whose command has ended, and that wait for their last save
+        self.flushed_streams: set[str] = set()  # the streams of runs that wait for the upload of their last save
         self.file_layer = QuotaLayer()
         self.damaged = 0  # files quarantined in this run
         self.exit_report: f.Exit | None = None

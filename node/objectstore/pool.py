@@ -53,7 +53,7 @@ class Lane:
         self._threads = 0
         self._sample = _Sample(0.0)
         self._measured_seconds = 0.0
-        self.bytes_per_second = 0.0  # of all requests together, when the lane was last busy; 0 if it is unknown
+        self.bytes_per_second = 0.0  # the total rate when the lane was last busy, or 0 if it is unknown
 
     @property
     def limit(self) -> int:

@@ -25,7 +25,7 @@ class Choice(NamedTuple):
 
 
 class Backup(NamedTuple):
-    """What a backup has of one stream."""
+    """The stored, unsent and held snapshots of one stream in a backup."""
 
     stored: Sequence[Record]  # indexes
     unsent: Sequence[Unsent]
@@ -59,7 +59,7 @@ def first_save(saves: Sequence[Unsent], bytes_per_second: float, left_ms: float)
     if not bytes_per_second or (left_ms == inf and in_progress is None):
         return in_progress or 0
     possible_bytes = bytes_per_second * left_ms / 1000
-    if left_ms == inf and in_progress is not None:  # the machine may end at any time, so only a sooner end is a gain
+    if left_ms == inf and in_progress is not None:  # without a deadline, switch only to a shorter upload
         possible_bytes = saves[in_progress].left_bytes
     for at, save in enumerate(saves):
         displaces_older = in_progress is not None and at < in_progress

@@ -56,7 +56,7 @@ cmp "$SPORE_RESUME_FROM" "$SAVES/step-1.dat" && cp "$SAVES/step-2.dat" outputs/
 RATE_SECONDS = 20.0  # for the last upload; the fixed cost of a save is about a second
 RATE_MIB = 2048  # its download from S3 costs about 20 cents
 GROWTH_MIN = 4  # a save that is less than this many times the last one would not improve the measurement
-DISK_SHARE = 0.2  # of the free space, for one save; the agent may copy it
+DISK_SHARE = 0.2  # one save's share of the free space; the agent may copy it
 POLL_SECONDS = 0.01
 # The first attempt saves at once, and the second one finds the save. Each then creates a file.
 TIMED_TRAINER = "mv ../large.dat outputs/step-1.dat 2>/dev/null || test -e outputs/step-1.dat && touch ../done; exit 3"

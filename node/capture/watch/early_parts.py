@@ -19,7 +19,7 @@ from storage.snapshots.index import Part
 from storage.snapshots.stamps import REAL_STAMP_BIT, stamp_of
 
 NAMES_MAX = 10_000  # whose changes are remembered; forgetting them only costs a second read of a renamed file
-CHANGES_MAX = 3  # of one name: the two events of a move, and one more to show that there were others
+CHANGES_MAX = 3  # per name: a move has two events, and a third one shows that something else happened
 
 
 class Version(NamedTuple):
